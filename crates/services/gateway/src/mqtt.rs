@@ -292,13 +292,11 @@ impl Gateway {
 
     /// Runs after the consumers and exclusive queues of the connection are gone.
     pub(super) async fn end_session(&mut self, turn: Option<turns::Turn>) {
-        let Some(session) = &self.mqtt else { return };
+        let Some(session) = self.mqtt.as_deref_mut() else { return };
+        session.will.take_if(|_| !session.was_accepted);
         let (client_id, expiry) = (Arc::clone(&session.client_id.claim.client_id), session.expiry);
         let result =
             if session.was_accepted { self.leave_queues(&client_id, expiry).await } else { Ok(()) };
-        if let Some(session) = self.mqtt.as_mut().filter(|session| !session.was_accepted) {
-            session.will = None;
-        }
         self.keep_will();
         let Some(session) = self.mqtt.take() else { return };
         let is_replaced = result.as_ref().is_err_and(|it| it.code == code::CONNECTION_FORCED);

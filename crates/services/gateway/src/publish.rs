@@ -600,35 +600,28 @@ impl Gateway {
             Publish { channel: 0, confirm: None, mandatory: true, message, options: None };
         self.phase.session()?.account.wait_for_routing().await;
         self.wait_for_lease().await;
-        match self.resource_hold(&publish).await {
-            Some(hold) => Ok(PublishOutcome::Blocked(hold.cause)),
-            None => self.complete_publish(publish).await,
+        if let Some(hold) = self.resource_hold(&publish).await {
+            return Ok(PublishOutcome::Blocked(hold.cause));
         }
+        let (is_returned, refusal) = self.post_publish(publish).await?;
+        Ok(match refusal.await.inspect(|cause| self.on_nack(cause)) {
+            None if is_returned => PublishOutcome::Unroutable,
+            None => PublishOutcome::Routed,
+            Some(cause) => PublishOutcome::Rejected(cause),
+        })
     }
 
-    /// Posts a will, and returns the wait for its refusal, which does not need the gateway.
-    pub(crate) async fn post_will(
+    /// Returns whether the message is returned, and a wait for its refusal that needs no gateway.
+    pub(crate) async fn post_publish(
         &mut self,
         publish: Publish,
-    ) -> Result<impl Future<Output = Option<FlowCause>> + Send + use<>, Error> {
-        let mut mode = ConfirmMode::Transaction(Vec::new());
-        self.wait_for_lease().await;
-        self.prepare_and_publish(publish, &mut mode).await?;
-        self.flush_all().await;
-        Ok(wait_for_refusal(mode))
-    }
-
-    async fn complete_publish(&mut self, publish: Publish) -> Result<PublishOutcome, Error> {
+    ) -> Result<(bool, impl Future<Output = Option<FlowCause>> + Send + use<>), Error> {
         let mut mode = ConfirmMode::Transaction(Vec::new());
         self.wait_for_lease().await;
         self.prepare_and_publish(publish, &mut mode).await?;
         let is_returned = self.outbox.has_returns();
         self.flush_all().await;
-        Ok(match wait_for_refusal(mode).await.inspect(|cause| self.on_nack(cause)) {
-            None if is_returned => PublishOutcome::Unroutable,
-            None => PublishOutcome::Routed,
-            Some(cause) => PublishOutcome::Rejected(cause),
-        })
+        Ok((is_returned, wait_for_refusal(mode)))
     }
 
     /// Handles `tx.commit`: applies the settlements once every publish is confirmed. A client that

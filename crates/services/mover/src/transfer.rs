@@ -101,9 +101,7 @@ impl Plan {
     async fn check_access(&mut self, state: &State) -> Result<(), Refusal> {
         self.user.check_not_expired()?;
         self.access.refresh(state);
-        if let Some(destination) = &self.destination {
-            self.access.check_session(state, &destination.name)?;
-        }
+        self.destination.iter().try_for_each(|it| self.access.check_session(state, &it.name))?;
         let check = |access: &Access| check_permissions(state, access, &self.source.name);
         let interval = self.user.recheck_interval();
         if interval.is_some_and(|interval| self.authorized_at.elapsed() >= interval) {

@@ -10,7 +10,6 @@ use std::time::Duration;
 use amqp_codec::properties::Properties;
 use auth::Principal;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use client_api::mailbox::Mailbox;
 use client_api::mqtt::{SessionExpiry, Will};
 use client_api::request::{Error, Publish, PublishOptions};
 use metadata::command::Command;
@@ -42,13 +41,11 @@ const OVERHEAD_BYTES: usize = 32 << 10;
 const WAITING_BYTES: usize = 4 << 10;
 
 /// Ends the wait of a will for unavailable queues on drop.
-struct Withdrawal(Option<Mailbox>);
+struct Withdrawal(Option<client_api::mailbox::Mailbox>);
 
 impl Drop for Withdrawal {
     fn drop(&mut self) {
-        if let Some(mailbox) = &self.0 {
-            mailbox.close();
-        }
+        self.0.iter().for_each(client_api::mailbox::Mailbox::close);
     }
 }
 
@@ -191,12 +188,12 @@ pub(super) async fn publish(
     let result = async {
         let (mut gateway, publish) = Box::pin(prepare(cx, claim, will)).await?;
         let _withdrawal = Withdrawal(gateway.record.handle.sink.mailbox().cloned());
-        let posted = timeout(MAX_QUEUE_WAIT, Box::pin(gateway.post_will(publish))).await;
+        let posted = timeout(MAX_QUEUE_WAIT, Box::pin(gateway.post_publish(publish))).await;
         drop((gateway, permit));
-        let Ok(refusal) = posted else { return Ok(None) };
+        let Ok(posted) = posted else { return Ok(None) };
         let memory = reserve_wait(&account.mqtt_sessions, WAITING_BYTES + 2 * will.message.len());
         let limit = if memory.is_some() { MAX_QUEUE_WAIT } else { CONFIRM_TIMEOUT };
-        Ok::<_, Error>(timeout(limit, refusal?).await.ok())
+        Ok::<_, Error>(timeout(limit, posted?.1).await.ok())
     };
     // The other queues have the message, so a retry would duplicate it for them.
     match Box::pin(result).await {

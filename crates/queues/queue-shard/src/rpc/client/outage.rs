@@ -2,9 +2,8 @@
 //! that await a confirm, and the consumers of stored sessions.
 
 use model::cancel::CancelReason;
-use model::flow::FlowReason::QueueUnavailable;
 
-use super::{PendingCommand, QueueClient, Request, Waiter};
+use super::{PendingCommand, QueueClient, QueueUnavailable, Request, Waiter};
 use crate::outboxes::Outboxes;
 use crate::rpc::response::Reply;
 
