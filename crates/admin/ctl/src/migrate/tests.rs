@@ -519,7 +519,7 @@ fn totals_are_lower_bounds_after_a_restart() {
     let acked = json!({"messages": 0, "message_stats": {"ack": 10}});
     for (forwarded, id, expected) in [
         (10, "a", "Leveret: 10 forwarded, 10 arrived"),
-        (10, "b", "at least 10 forwarded, at least 10 arrived"),
+        (10, "b", "at least 10 forwarded, at least 20 arrived"),
         // The shovel has restarted before its first reading.
         (7, "a", "at least 7 forwarded, at least 10 arrived"),
     ] {
