@@ -196,6 +196,11 @@ impl<T> ResendBuffer<T> {
         (first..).zip(self.pending.drain(..count).collect::<Vec<_>>())
     }
 
+    /// Drops the items from `number` on, which must never have been sent. Their numbers are reused.
+    pub fn truncate(&mut self, number: u64) {
+        self.pending.truncate(usize::try_from(number - self.first).unwrap_or(usize::MAX));
+    }
+
     /// Removes and returns all items. Their numbers are not reused.
     pub fn take_all(&mut self) -> Vec<T> {
         self.first += self.pending.len() as u64;

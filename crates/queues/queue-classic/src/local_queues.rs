@@ -450,7 +450,8 @@ impl QueueType for ClassicQueues {
     fn on_shard_event(&mut self, cx: &mut ShardContext, event: ShardEvent) {
         match event {
             ShardEvent::NodeDisconnected(node) => self.on_node_disconnected(cx, node),
-            ShardEvent::NodeUp(_) | ShardEvent::NodeTimedOut(_) => {}
+            ShardEvent::NodeUp(node) => self.remote_clients.remove_other_boots(node),
+            ShardEvent::NodeTimedOut(_) => {}
         }
     }
 

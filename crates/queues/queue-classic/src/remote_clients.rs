@@ -3,7 +3,8 @@
 //!
 //! A broken link loses the messages in flight, so both sides reset. The home node requeues
 //! everything held by the remote node's connections; the remote node nacks its publishes and
-//! cancels its consumers or, if the queue is in a journal pair, sends both again.
+//! cancels its consumers or, if the queue is in a journal pair, sends both again. The home node
+//! keeps the command numbers of that boot, so that it stores a resent publish once.
 //!
 //! Responses are cumulative, so the home node applies no command after a gap and requests a resend
 //! instead. Only the sender can close a gap: an empty batch states that it no longer waits for the
@@ -69,6 +70,10 @@ impl RemoteClients {
 
     fn register(&mut self, node: NodeId, queue: QueueId, connection: ConnectionId) {
         self.connection_prefixes.insert((queue, node), connection.node());
+    }
+
+    pub(super) fn remove_other_boots(&mut self, current: NodeBoot) {
+        self.progress.retain(|(_, peer), _| peer.node != current.node || *peer == current);
     }
 
     /// Drops the state of a deleted queue.
@@ -163,12 +168,13 @@ impl ClassicQueues {
             let client =
                 RemoteClient { transport: Arc::clone(&self.transport), queue, to: batch.sender };
             // No numbers are kept for a deleted queue, so the sender must check for gaps.
-            let (first, sequence) = if is_known {
+            let (after_refusal, sequence) = if is_known {
                 let first = self.remote_clients.progress(queue, batch.sender).after_refusal;
                 (first, self.remote_clients.check_sequence(queue, &batch))
             } else {
                 (batch.first, Ok(0))
             };
+            let first = after_refusal.min(batch.first);
             let mut response = PendingResponse { client, first, up_to: 0, events: Vec::new() };
             let mut needs_sync = false;
             let mut duplicates = match sequence {
@@ -181,11 +187,14 @@ impl ClassicQueues {
             loop {
                 let number = batch.first;
                 let Some(command) = batch.next_command() else { break };
+                response.up_to = number;
                 if duplicates > 0 {
                     duplicates -= 1;
+                    // Its result is not kept, and a confirm of a refused publish would lose it.
+                    let refused = QueueEvent::Refused { number };
+                    response.events.extend((number < after_refusal).then_some(refused));
                     continue;
                 }
-                response.up_to = number;
                 self.remote_clients.progress(queue, batch.sender).last_applied = number;
                 match command {
                     QueueCommand::Publish(publish) => {
@@ -216,7 +225,7 @@ impl ClassicQueues {
             }
             if response.events.iter().any(|event| matches!(event, QueueEvent::Refused { .. })) {
                 self.remote_clients.progress(queue, batch.sender).after_refusal =
-                    response.up_to + 1;
+                    after_refusal.max(response.up_to + 1);
             }
             if response.up_to > 0 {
                 let response: Box<dyn RemoteResponse> = Box::new(response);
@@ -355,7 +364,6 @@ impl ClassicQueues {
                 classic.state_machine.on_node_lost(cx.now);
             }
         }
-        self.remote_clients.progress.retain(|(_, peer), _| peer.node != node);
     }
 }
 

@@ -37,6 +37,7 @@ use crate::tests::{test_context, test_spec};
 
 const QUEUE: QueueId = QueueId(100);
 const HOME: NodeBoot = NodeBoot { node: NodeId(1), boot: 1 };
+const REMOTE: NodeBoot = NodeBoot { node: NodeId(2), boot: 1 };
 
 /// Holds the traffic in both directions until the test delivers or drops it. Both sides see the
 /// same term.
@@ -107,6 +108,7 @@ struct Fixture {
     home: ClassicQueues,
     remote: RpcQueues<RemoteQueue>,
     mailbox: Mailbox,
+    is_mqtt: bool,
 }
 
 impl Fixture {
@@ -120,7 +122,7 @@ impl Fixture {
         home.open(&mut cx, spec(hosted));
         let mut remote = RpcQueues::new(endpoint(NodeBoot { node: NodeId(2), boot: 1 }));
         remote.open(&mut cx, spec(QUEUE));
-        Self { cx, link, home, remote, mailbox: Mailbox::new() }
+        Self { cx, link, home, remote, mailbox: Mailbox::new(), is_mqtt: false }
     }
 
     /// Tells the remote node that the home node serves the queue as a journal pair in `term`.
@@ -137,7 +139,7 @@ impl Fixture {
             totals: Arc::default(),
             in_flight: InFlightBytes::default(),
             is_shovel: false.into(),
-            is_mqtt: false,
+            is_mqtt: self.is_mqtt,
             is_will: false,
         });
         let enqueue = Enqueue {
@@ -190,6 +192,20 @@ impl Fixture {
             _ => None,
         });
         confirmed.collect()
+    }
+
+    /// Breaks the link, which loses the traffic in flight.
+    fn disconnect(&mut self) {
+        self.link.commands.lock().clear();
+        self.link.responses.lock().clear();
+        self.home.on_shard_event(&mut self.cx, ShardEvent::NodeDisconnected(REMOTE.node));
+        self.remote.on_shard_event(&mut self.cx, ShardEvent::NodeDisconnected(HOME.node));
+    }
+
+    fn reconnect(&mut self) {
+        self.home.on_shard_event(&mut self.cx, ShardEvent::NodeUp(REMOTE));
+        self.remote.on_shard_event(&mut self.cx, ShardEvent::NodeUp(HOME));
+        self.exchange();
     }
 
     fn stored(&self) -> u64 {
@@ -335,6 +351,42 @@ async fn commands_abandoned_after_a_disconnect_are_skipped_without_a_resend() {
     fixture.publish(2);
     assert_eq!(fixture.exchange(), 1);
     assert_eq!((fixture.take_confirmed(), fixture.stored()), (vec![2], 1));
+}
+
+#[tokio::test]
+async fn a_publish_that_is_resent_after_a_disconnect_is_stored_once() {
+    for is_paired in [false, true] {
+        let mut fixture = Fixture::new(QUEUE);
+        fixture.is_mqtt = !is_paired;
+        if is_paired {
+            fixture.configure_pair(1);
+        }
+        fixture.publish(1);
+        fixture.apply_commands();
+        fixture.publish(2);
+        fixture.disconnect();
+        fixture.publish(3);
+        fixture.reconnect();
+        assert_eq!((fixture.take_confirmed(), fixture.stored()), (vec![1, 2, 3], 3));
+    }
+}
+
+#[tokio::test]
+async fn a_refusal_that_is_lost_with_the_link_is_repeated() {
+    let mut fixture = Fixture::new(QUEUE);
+    fixture.is_mqtt = true;
+    let mut settings = Settings::new(Semantics::Classic);
+    (settings.max_length, settings.overflow) = (Some(0), Overflow::RejectPublish);
+    let full = QueueSpec { settings: settings.into(), ..spec(QUEUE) };
+    fixture.home.handle(&mut fixture.cx, QUEUE, QueueOp::Configure(Box::new(full)));
+    fixture.publish(1);
+    fixture.apply_commands();
+    fixture.disconnect();
+    fixture.reconnect();
+    let mut events = Vec::new();
+    fixture.mailbox.take_events(&mut events);
+    let results: Vec<_> = events.iter().filter_map(Event::confirm).collect();
+    assert!(matches!(results[..], [(1, Some(_))]));
 }
 
 /// The shard takes a queue for deleted if it hosts a newer one, but the queue may be of a type that

@@ -177,7 +177,7 @@ pub struct QueueClient {
     /// Publishes that reached the queue after its deletion, oldest first. They are answered when
     /// the queue is removed from the metadata, or time out if it stays visible there.
     after_deletion: Vec<PendingCommand>,
-    /// Publishes that wait for the home node to return, oldest first. They have no number.
+    /// Unsent publishes that wait for the home node to return, oldest first. They have no number.
     parked: Vec<PendingCommand>,
     /// The latest cutoff of [`Self::expire_publishes`].
     expired_until: Timestamp,

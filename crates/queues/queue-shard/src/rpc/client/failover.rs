@@ -106,7 +106,6 @@ impl QueueClient {
             _ => self.switch_leader(now, leader),
         }
         if leader.is_some() {
-            // One that had been sent before the outage may be stored twice.
             for PendingCommand { command, waiter, .. } in std::mem::take(&mut self.parked) {
                 self.push(now, command, waiter);
             }
@@ -122,7 +121,7 @@ impl QueueClient {
             Failover::Resubscribe(_) => self.prepare_for_next_active(outboxes),
             Failover::Fail => self.fail_without_home(outboxes),
         }
-        // A classic queue forgets this node's numbers after a disconnect, restart or failover.
+        // A classic queue forgets this node's numbers after a restart or failover.
         self.skip_to = Some(self.resend_buffer.first_number());
     }
 

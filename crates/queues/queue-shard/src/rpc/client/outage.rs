@@ -25,14 +25,28 @@ impl QueueClient {
     /// Fails the commands and cancels the consumers that do not wait for the home node.
     pub(super) fn fail_without_home(&mut self, outboxes: &mut Outboxes) {
         let mut failed = Vec::new();
-        for pending in self.resend_buffer.take_all() {
-            if pending.outwaits(&self.destination) {
-                self.parked.push(pending);
-            } else if let Waiter::Reply(reply_to) = pending.waiter {
-                failed.push(Request { command: pending.command, reply_to });
-            } else {
-                self.fail(outboxes, pending.command, pending.waiter);
+        let numbers = self.resend_buffer.first_number()..;
+        for (number, pending) in numbers.zip(self.resend_buffer.pending_mut()) {
+            let (waits, submitted_at) = (pending.outwaits(&self.destination), pending.submitted_at);
+            // The home node may have applied it, and recognizes it only by its number.
+            if waits && number < self.first_never_sent {
+                continue;
             }
+            match pending.withdraw() {
+                (command, waiter) if waits => {
+                    self.parked.push(PendingCommand { command, waiter, submitted_at });
+                }
+                (command, Waiter::Reply(reply_to)) => failed.push(Request { command, reply_to }),
+                (command, Waiter::Publisher(publish)) => {
+                    publish.fail(&self.destination, &command, QueueUnavailable);
+                }
+                (_, Waiter::None) => {}
+            }
+        }
+        if self.resend_buffer.pending().any(PendingCommand::is_publish) {
+            self.resend_buffer.truncate(self.first_never_sent);
+        } else {
+            self.resend_buffer.take_all();
         }
         failed.extend(std::mem::take(&mut self.awaiting_reply).into_values());
         // A resubscription has no caller, and is repeated when the node returns.
