@@ -51,6 +51,7 @@ impl RemoteQueue {
             _ => self.proxy.client.leader().is_some_and(|leader| leader.node == node),
         };
         if is_lost {
+            self.proxy.client.update_doubt(cx, true);
             self.proxy.client.set_leader(cx.now, &mut cx.outboxes, None);
         }
     }
@@ -98,6 +99,7 @@ impl RpcQueue for RemoteQueue {
             QueueOp::RemoteCommands { batch } => self.send_to_journal(batch),
             QueueOp::Tick => {
                 let client = &mut self.proxy.client;
+                client.update_doubt(cx, false);
                 if client.leader().is_some_and(|home| self.transport.is_disk_full(home.node)) {
                     client.on_disk_full(cx.now);
                 }
@@ -122,6 +124,7 @@ impl RpcQueue for RemoteQueue {
     fn flush(&mut self, cx: &mut ShardContext) -> Option<Timestamp> {
         let has_home = self.journal().is_none();
         let next_cut_off_check = self.proxy.cancel_if_cut_off(cx, MAX_CUT_OFF_TIME, has_home);
+        let doubt_until = self.proxy.client.update_doubt(cx, false);
         self.proxy.client.begin_flush(&mut cx.outboxes);
         while let Some((leader, batch)) = self.proxy.client.next_batch() {
             if leader.node == self.proxy.client.local_boot().node {
@@ -133,7 +136,7 @@ impl RpcQueue for RemoteQueue {
         for command in self.proxy.client.take_refused() {
             cx.discard_refused(&self.proxy.spec, command.message());
         }
-        self.proxy.next_deadline(cx).into_iter().chain(next_cut_off_check).min()
+        self.proxy.next_deadline(cx).into_iter().chain(next_cut_off_check).chain(doubt_until).min()
     }
 
     fn evict(&mut self, _: &mut ShardContext, _: u64) {}

@@ -125,6 +125,25 @@ impl Fixture {
         Self { cx, link, home, remote, mailbox: Mailbox::new(), is_mqtt: false }
     }
 
+    fn with_durability(durable: bool) -> Self {
+        let mut fixture = Self::new(QUEUE);
+        fixture.cx.publish_timeout = Millis(30_000);
+        let endpoint = Endpoint(REMOTE, Arc::clone(&fixture.link));
+        fixture.remote = RpcQueues::new(Arc::new(endpoint) as Arc<dyn QueueTransport>);
+        fixture.remote.open(&mut fixture.cx, QueueSpec { durable, ..spec(QUEUE) });
+        fixture.advance(Millis(0), true);
+        fixture
+    }
+
+    /// Lets time pass on the remote node, whose metadata is then current or not.
+    fn advance(&mut self, elapsed: Millis, is_current: bool) {
+        let link = Link { is_in_minority: !is_current, ..Link::default() };
+        self.cx.cluster = Arc::new(Endpoint(REMOTE, Arc::new(link)));
+        self.cx.now = self.cx.now + elapsed;
+        self.remote.handle(&mut self.cx, QUEUE, QueueOp::Tick);
+        self.remote.flush(&mut self.cx, QUEUE);
+    }
+
     /// Tells the remote node that the home node serves the queue as a journal pair in `term`.
     fn configure_pair(&mut self, term: u64) {
         let owner = JournalOwner { journal: JournalUid(1), active_node: Some(HOME), term };
@@ -405,13 +424,31 @@ async fn a_publish_to_an_unknown_queue_is_confirmed_only_once_the_queue_is_remov
 
 #[tokio::test]
 async fn the_loss_of_the_home_node_fails_a_publish_only_if_the_queue_is_durable() {
-    for (durable, confirmed) in [(true, vec![]), (false, vec![1])] {
-        let mut fixture = Fixture::new(QUEUE);
-        let endpoint = Endpoint(NodeBoot { node: NodeId(2), boot: 1 }, Arc::clone(&fixture.link));
-        fixture.remote = RpcQueues::new(Arc::new(endpoint) as Arc<dyn QueueTransport>);
-        fixture.remote.open(&mut fixture.cx, QueueSpec { durable, ..spec(QUEUE) });
+    for (durable, confirmed) in [(true, vec![]), (false, vec![1, 2])] {
+        let mut fixture = Fixture::with_durability(durable);
         fixture.publish(1);
-        fixture.remote.on_shard_event(&mut fixture.cx, ShardEvent::NodeDisconnected(HOME.node));
+        fixture.disconnect();
+        fixture.publish(2);
+        fixture.advance(Millis(1000), true);
+        let mut numbers = fixture.take_confirmed();
+        numbers.sort_unstable();
+        assert_eq!(numbers, confirmed);
+    }
+}
+
+#[tokio::test]
+async fn a_node_skips_no_temporary_queue_for_its_own_outage() {
+    for (elapsed, is_current, confirmed) in
+        [(999, true, vec![1, 2]), (10_000, false, vec![1, 2]), (31_000, false, vec![])]
+    {
+        let mut fixture = Fixture::with_durability(false);
+        fixture.publish(1);
+        fixture.disconnect();
+        fixture.publish(2);
+        fixture.advance(Millis(elapsed), is_current);
+        assert!(fixture.take_confirmed().is_empty());
+        fixture.reconnect();
+        assert_eq!(fixture.stored(), confirmed.len() as u64);
         assert_eq!(fixture.take_confirmed(), confirmed);
     }
 }

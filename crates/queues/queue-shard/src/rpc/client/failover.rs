@@ -8,7 +8,7 @@
 //! | `Resubscribe` | In a journal pair | the messages | publishes with confirms resent, most others failed | resubscribed |
 //! | `Fail` | On a home node | there is none | failed | cancelled |
 //!
-//! `outage` has the exceptions from `Fail` for MQTT.
+//! `outage` has the exceptions from `Fail`.
 
 use std::collections::BTreeSet;
 use std::mem::discriminant;
@@ -207,7 +207,7 @@ impl QueueClient {
             }
             // It must not overtake the parked ones if the home node returns before the next flush.
             (Waiter::Publisher(publish), _)
-                if !self.parked.is_empty() && publish.outwaits(&self.destination) =>
+                if !self.parked.is_empty() && publish.awaits_home(&self.destination) =>
             {
                 let waiter = Waiter::Publisher(publish);
                 self.parked.push(PendingCommand { command, waiter, submitted_at: now });

@@ -1,13 +1,39 @@
 //! What outlasts the absence of a classic queue's home node (ADR 0116): the publishes of MQTT clients
-//! that await a confirm, and the consumers of stored sessions.
+//! that await a confirm, and the consumers of stored sessions. Publishes to a temporary queue wait
+//! only until this node knows that the fault is not its own (ADR 0104).
 
 use model::cancel::CancelReason;
+use model::time::{Millis, Timestamp};
 
 use super::{PendingCommand, QueueClient, QueueUnavailable, Request, Waiter};
+use crate::context::ShardContext;
 use crate::outboxes::Outboxes;
 use crate::rpc::response::Reply;
 
+/// Within this time of losing a link, a node that was paused has reconnected, and one that is cut
+/// off has lost its lease.
+const DOUBT_TIME: Millis = Millis(1000);
+
 impl QueueClient {
+    /// Keeps publishes from skipping a temporary queue until `DOUBT_TIME` after this node has lost
+    /// the link to it or has lacked current metadata. Returns when to call it again.
+    pub fn update_doubt(&mut self, cx: &mut ShardContext, is_link_lost: bool) -> Option<Timestamp> {
+        if !self.destination.is_temporary {
+            return None;
+        }
+        if is_link_lost || !cx.cluster.has_current_metadata() {
+            self.doubt_until = cx.now + DOUBT_TIME;
+        }
+        self.destination.is_in_doubt = cx.now < self.doubt_until;
+        if self.destination.is_in_doubt {
+            return self.oldest_publish().and(Some(self.doubt_until));
+        }
+        for pending in std::mem::take(&mut self.parked) {
+            self.fail(&mut cx.outboxes, pending.command, pending.waiter);
+        }
+        None
+    }
+
     /// Fails the wills that no longer wait. Their clients may have returned, and the next leader
     /// could store them after newer messages.
     pub(super) fn fail_withdrawn_wills(&mut self) {
@@ -27,7 +53,8 @@ impl QueueClient {
         let mut failed = Vec::new();
         let numbers = self.resend_buffer.first_number()..;
         for (number, pending) in numbers.zip(self.resend_buffer.pending_mut()) {
-            let (waits, submitted_at) = (pending.outwaits(&self.destination), pending.submitted_at);
+            let submitted_at = pending.submitted_at;
+            let waits = matches!(&pending.waiter, Waiter::Publisher(it) if it.awaits_home(&self.destination));
             // The home node may have applied it, and recognizes it only by its number.
             if waits && number < self.first_never_sent {
                 continue;
