@@ -181,8 +181,6 @@ pub struct QueueClient {
     parked: Vec<PendingCommand>,
     /// The latest cutoff of [`Self::expire_publishes`].
     expired_until: Timestamp,
-    /// See [`Self::update_doubt`].
-    doubt_until: Timestamp,
     refused: Vec<QueueCommand>,
     /// Only a single command may exceed this size.
     max_batch_bytes: usize,
@@ -198,7 +196,7 @@ impl QueueClient {
                 vhost: Arc::clone(&spec.vhost),
                 name: Arc::clone(&spec.name),
                 is_temporary: !spec.durable,
-                is_in_doubt: false,
+                doubt_until: None,
                 is_stored_session: spec.durable && is_subscription_queue(&spec.name),
                 is_private: Origin::from(spec).is_private,
             },
@@ -217,7 +215,6 @@ impl QueueClient {
             after_deletion: Vec::new(),
             parked: Vec::new(),
             expired_until: Timestamp(0),
-            doubt_until: Timestamp(0),
             refused: Vec::new(),
             max_batch_bytes: command::target_entry_bytes(&spec.settings),
         }

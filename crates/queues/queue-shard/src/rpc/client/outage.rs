@@ -18,20 +18,14 @@ impl QueueClient {
     /// Keeps publishes from skipping a temporary queue until `DOUBT_TIME` after this node has lost
     /// the link to it or has lacked current metadata. Returns when to call it again.
     pub fn update_doubt(&mut self, cx: &mut ShardContext, is_link_lost: bool) -> Option<Timestamp> {
-        if !self.destination.is_temporary {
-            return None;
+        if self.destination.is_temporary && (is_link_lost || !cx.cluster.has_current_metadata()) {
+            self.destination.doubt_until = Some(cx.now + DOUBT_TIME);
+        } else if self.destination.doubt_until.take_if(|until| *until <= cx.now).is_some() {
+            for pending in std::mem::take(&mut self.parked) {
+                self.fail(&mut cx.outboxes, pending.command, pending.waiter);
+            }
         }
-        if is_link_lost || !cx.cluster.has_current_metadata() {
-            self.doubt_until = cx.now + DOUBT_TIME;
-        }
-        self.destination.is_in_doubt = cx.now < self.doubt_until;
-        if self.destination.is_in_doubt {
-            return self.oldest_publish().and(Some(self.doubt_until));
-        }
-        for pending in std::mem::take(&mut self.parked) {
-            self.fail(&mut cx.outboxes, pending.command, pending.waiter);
-        }
-        None
+        self.destination.doubt_until.filter(|_| self.oldest_publish().is_some())
     }
 
     /// Fails the wills that no longer wait. Their clients may have returned, and the next leader
@@ -51,22 +45,19 @@ impl QueueClient {
     /// Fails the commands and cancels the consumers that do not wait for the home node.
     pub(super) fn fail_without_home(&mut self, outboxes: &mut Outboxes) {
         let mut failed = Vec::new();
-        let numbers = self.resend_buffer.first_number()..;
+        let (queue, numbers) = (&self.destination, self.resend_buffer.first_number()..);
         for (number, pending) in numbers.zip(self.resend_buffer.pending_mut()) {
-            let submitted_at = pending.submitted_at;
-            let waits = matches!(&pending.waiter, Waiter::Publisher(it) if it.awaits_home(&self.destination));
+            let waits = matches!(&pending.waiter, Waiter::Publisher(it) if it.awaits_home(queue));
             // The home node may have applied it, and recognizes it only by its number.
             if waits && number < self.first_never_sent {
                 continue;
             }
             match pending.withdraw() {
                 (command, waiter) if waits => {
-                    self.parked.push(PendingCommand { command, waiter, submitted_at });
+                    self.parked.push(PendingCommand { command, waiter, ..*pending });
                 }
                 (command, Waiter::Reply(reply_to)) => failed.push(Request { command, reply_to }),
-                (command, Waiter::Publisher(publish)) => {
-                    publish.fail(&self.destination, &command, QueueUnavailable);
-                }
+                (command, Waiter::Publisher(it)) => it.fail(queue, &command, QueueUnavailable),
                 (_, Waiter::None) => {}
             }
         }

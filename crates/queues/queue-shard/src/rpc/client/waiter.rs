@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use metadata::objects::Name;
 use model::flow::FlowReason;
+use model::time::Timestamp;
 
 use crate::command::ConfirmTarget;
 use crate::confirms::PendingConfirms;
@@ -28,8 +29,8 @@ pub(super) struct Destination {
     pub(super) name: Name,
     /// Whether the queue is exclusive or transient, so that publishes skip it instead of failing.
     pub(super) is_temporary: bool,
-    /// Whether the queue is temporary, and this node may be the one that was paused or cut off.
-    pub(super) is_in_doubt: bool,
+    /// Present while the queue is temporary, and this node may be the one that is cut off.
+    pub(super) doubt_until: Option<Timestamp>,
     /// Whether the queue is a durable one for MQTT subscriptions.
     pub(super) is_stored_session: bool,
     /// See [`Origin::is_private`].
@@ -53,19 +54,19 @@ impl PendingPublish {
 
     /// Whether the publish waits for `queue` for as long as its publisher is connected.
     pub(super) fn outwaits(&self, queue: &Destination) -> bool {
-        (!queue.is_temporary || queue.is_in_doubt)
+        (!queue.is_temporary || queue.doubt_until.is_some())
             && self.has_confirm()
             && self.connection.as_deref().is_some_and(ConnectionHandle::outwaits_queues)
     }
 
     /// Whether the publish is kept while the home node of `queue` is disconnected.
     pub(super) fn awaits_home(&self, queue: &Destination) -> bool {
-        self.outwaits(queue) || (queue.is_in_doubt && self.has_confirm())
+        self.outwaits(queue) || (queue.doubt_until.is_some() && self.has_confirm())
     }
 
     /// Nacks the publish in `command`, or skips its queue if that is temporary.
     pub(super) fn fail(self, queue: &Destination, command: &QueueCommand, reason: FlowReason) {
-        let is_skipped = queue.is_temporary && !queue.is_in_doubt;
+        let is_skipped = queue.is_temporary && !self.awaits_home(queue);
         if is_skipped && self.confirm.may_skip_queue(self.connection.as_deref()) {
             return self.confirm_dropped(queue, command, DiscardReason::TemporaryQueueSkipped);
         }
