@@ -82,6 +82,10 @@ pub trait File: Send + Sync + fmt::Debug {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize>;
     /// Writes all of `bytes` at an offset, growing the file if need be.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
+    /// Grows an empty file to `length` bytes that read as zeros, and reserves their space without
+    /// writing them. Durable after [`File::sync`]. Returns `false` if the file system cannot
+    /// reserve space, so that the caller must write the bytes.
+    fn allocate(&self, length: u64) -> io::Result<bool>;
     /// Makes all earlier writes durable (`fdatasync`).
     fn sync(&self) -> io::Result<()>;
 }

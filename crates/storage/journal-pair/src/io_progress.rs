@@ -117,6 +117,10 @@ impl File for MonitoredFile {
         self.io_progress.track(self.file.write_at(bytes, offset))
     }
 
+    fn allocate(&self, length: u64) -> io::Result<bool> {
+        self.io_progress.track(self.file.allocate(length))
+    }
+
     fn sync(&self) -> io::Result<()> {
         self.io_progress.track(self.file.sync())
     }

@@ -76,6 +76,9 @@ pub(crate) struct Segment {
     pub(crate) seed: u32,
     /// Records at or after this offset are still in the write buffer.
     pub(crate) written: u32,
+    /// The file is known to have been written up to this offset, in any generation. The rest may
+    /// only be allocated.
+    pub(crate) filled: u64,
     /// Set if a live record is corrupt, unreadable or too large for the configured segment size.
     pub(crate) skip_compaction: bool,
     /// Set if even the record keys cannot be read, which rules out releasing the dead records

@@ -31,6 +31,8 @@ use crate::table::{self, Table};
 /// Write size for zero-filling a file. Larger writes make the kernel cache the file in large pages,
 /// which slow down every later write and sync of a small record.
 const ZERO_FILL_BYTES: usize = 64 << 10;
+/// The length of the zeros that begin a new segment, and that the writer keeps ahead of its records.
+pub(crate) const FILL_AHEAD_BYTES: u64 = 256 << 10;
 /// A new segment is synced in steps of this size, because the writer's syncs wait behind each.
 const PREPARE_STEP_BYTES: usize = 1 << 20;
 /// A [`Job::Measure`] starts no further segment after this many records.
@@ -300,11 +302,12 @@ impl SegmentWorker {
 
     fn create_segment(&self, temp_path: &Path, bytes: u64) -> io::Result<Arc<dyn File>> {
         let file = self.disk.create(temp_path)?;
-        for from in (0..bytes).step_by(PREPARE_STEP_BYTES) {
+        let filled = if file.allocate(bytes)? { bytes.min(FILL_AHEAD_BYTES) } else { bytes };
+        for from in (0..filled).step_by(PREPARE_STEP_BYTES) {
             if from > 0 {
                 file.sync()?;
             }
-            fill_with_zeros(&*file, from, bytes.min(from + PREPARE_STEP_BYTES as u64))?;
+            fill_with_zeros(&*file, from, filled.min(from + PREPARE_STEP_BYTES as u64))?;
         }
         write_header(&*file, &SegmentHeader { free: true, generation: 0, bytes, uid: self.uid })?;
         file.sync()?;

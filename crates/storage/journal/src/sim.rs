@@ -55,6 +55,13 @@ pub enum Fault {
     Full(u32),
 }
 
+/// Whether [`File::allocate`] reserves space.
+#[derive(Debug, PartialEq, Eq)]
+enum Allocation {
+    Supported,
+    Unsupported,
+}
+
 /// A simulated disk. Clones share their state.
 #[derive(Debug, Clone)]
 pub struct SimDisk {
@@ -134,6 +141,7 @@ struct DiskState {
     /// Incremented by each crash or kill, which invalidates open files.
     epoch: u64,
     read_only: bool,
+    allocation: Allocation,
     capacity: u64,
     refused_writes: u64,
     dirs: BTreeSet<PathBuf>,
@@ -145,7 +153,7 @@ struct DiskState {
 }
 
 impl SimDisk {
-    /// An empty disk without limits.
+    /// An empty disk without limits. With every fourth seed, from 3, it cannot [`File::allocate`].
     pub fn new(seed: u64) -> Self {
         let state = DiskState {
             rng: SimRng(seed),
@@ -156,6 +164,7 @@ impl SimDisk {
             offline: false,
             epoch: 0,
             read_only: false,
+            allocation: if seed % 4 == 3 { Allocation::Unsupported } else { Allocation::Supported },
             capacity: u64::MAX,
             refused_writes: 0,
             dirs: BTreeSet::new(),
@@ -371,6 +380,19 @@ impl DiskState {
         Ok(())
     }
 
+    /// Counts a mutating call that makes `file` at least `length` bytes long.
+    fn grow(&mut self, file: &SimFile, length: u64) -> io::Result<&mut Inode> {
+        let growth = length.saturating_sub(self.inodes[&file.inode].cached.length);
+        self.step(Some(file.epoch), growth > 0)?;
+        if growth > 0 && self.used_bytes() + growth > self.capacity {
+            self.refused_writes += 1;
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        let inode = self.inodes.get_mut(&file.inode).expect("an open file has an inode");
+        inode.cached.length += growth;
+        Ok(inode)
+    }
+
     fn file(&self, disk: &SimDisk, inode: u64) -> Arc<dyn File> {
         Arc::new(SimFile { state: Arc::clone(&disk.state), inode, epoch: self.epoch })
     }
@@ -533,14 +555,7 @@ impl File for SimFile {
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         let mut state = self.state.lock();
-        let end = offset + bytes.len() as u64;
-        let growth = end.saturating_sub(state.inodes[&self.inode].cached.length);
-        state.step(Some(self.epoch), growth > 0)?;
-        if growth > 0 && state.used_bytes() + growth > state.capacity {
-            state.refused_writes += 1;
-            return Err(io::ErrorKind::StorageFull.into());
-        }
-        let inode = state.inodes.get_mut(&self.inode).expect("an open file has an inode");
+        let inode = state.grow(self, offset + bytes.len() as u64)?;
         inode.cached.write(bytes, offset);
         let end = offset + bytes.len() as u64;
         inode
@@ -548,6 +563,13 @@ impl File for SimFile {
             .retain(|sector| !(offset / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES)).contains(sector));
         inode.pending.push((offset, bytes.len() as u64));
         Ok(())
+    }
+
+    fn allocate(&self, length: u64) -> io::Result<bool> {
+        let mut state = self.state.lock();
+        let is_supported = state.allocation == Allocation::Supported;
+        state.grow(self, if is_supported { length } else { 0 })?;
+        Ok(is_supported)
     }
 
     fn sync(&self) -> io::Result<()> {

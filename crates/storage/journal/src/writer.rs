@@ -711,9 +711,8 @@ impl Writer {
         self.buffer[..SYNC_MARK_LEN].copy_from_slice(&mark);
         current.ensure_header(&self.manifest)?;
         let started = Instant::now();
-        current.file.write_at(&self.buffer, current.end.into())?;
+        current.append(&self.buffer)?;
         let micros = started.elapsed().as_micros() as u64;
-        current.end = end;
         self.written += 1;
         self.unsynced_since.get_or_insert(now);
         let mut index = self.index.lock();
@@ -788,6 +787,7 @@ impl Writer {
             seed: segment.seed,
             end: RECORDS_OFFSET,
             synced: RECORDS_OFFSET,
+            filled: segment.filled,
             summary_bytes: segment.builder().max_len(),
         });
         drop(index);
@@ -817,6 +817,7 @@ impl Writer {
         let mut index = self.index.lock();
         let segment = &mut index.segments[current.slot as usize];
         segment.state = SegmentState::Sealed;
+        segment.filled = current.filled;
         if is_stored {
             segment.use_stored(&summary);
         }

@@ -6,6 +6,9 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::sync::Arc;
 
+use rustix::fs::{FallocateFlags, fallocate};
+use rustix::io::Errno;
+
 use crate::disk::{Access, Disk, File, LockGuard, LockResult, if_exists};
 
 /// The host file system.
@@ -142,6 +145,15 @@ impl File for RealFile {
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         self.0.write_all_at(bytes, offset)
+    }
+
+    fn allocate(&self, length: u64) -> io::Result<bool> {
+        match fallocate(&self.0, FallocateFlags::empty(), 0, length) {
+            // Some file systems report success for a sparse file. A block is 512 bytes.
+            Ok(()) => Ok(self.0.metadata()?.blocks() >= length / 512),
+            Err(error @ (Errno::NOSPC | Errno::DQUOT | Errno::IO)) => Err(error.into()),
+            Err(_) => Ok(false),
+        }
     }
 
     fn sync(&self) -> io::Result<()> {

@@ -81,6 +81,10 @@ impl File for TolerantReader<'_> {
         self.file.write_at(bytes, offset)
     }
 
+    fn allocate(&self, length: u64) -> io::Result<bool> {
+        self.file.allocate(length)
+    }
+
     fn sync(&self) -> io::Result<()> {
         self.file.sync()
     }

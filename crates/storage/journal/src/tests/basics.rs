@@ -1,15 +1,20 @@
 //! Basic behaviour, on both the real and the simulated disk.
 
+use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use model::id::{KeyspaceId, Seq};
 
 use super::support::{
-    SEGMENT_BYTES, apply, on_both_disks, open, open_only, put, put_shared, read, read_body,
-    recovered_records, release, shared_message, update_meta,
+    SEGMENT_BYTES, apply, on_both_disks, open, open_only, options, put, put_shared, read,
+    read_body, recovered_records, release, shared_message, update_meta,
 };
 use crate::error::ReadError;
+use crate::inline::InlineJournal;
 use crate::op::{Lsn, Op};
+use crate::options::Options;
+use crate::sim::SimDisk;
 
 #[test]
 fn puts_are_readable_and_recovered() {
@@ -273,5 +278,41 @@ fn releases_share_delayed_syncs() {
         journal.step(now, false).unwrap();
         assert_eq!(journal.durable(), Lsn(1903));
         assert_eq!(journal.stats().written_bytes, stats.written_bytes);
+    });
+}
+
+#[test]
+fn new_segments_take_their_space_without_being_written() {
+    const BYTES: u64 = 4 << 20;
+    let open_new = |seed| {
+        let sim = SimDisk::new(seed);
+        let options = Options { segment_bytes: BYTES, ..options(Path::new("/journal")) };
+        let mut journal = InlineJournal::open(options, Arc::new(sim.clone())).unwrap().0;
+        journal.run_until_idle(Duration::ZERO, 100).unwrap();
+        assert_eq!(sim.used_bytes() / BYTES, 3);
+        sim.steps()
+    };
+    let (allocated, filled) = (open_new(0), open_new(3));
+    assert!(allocated + 3 * 60 <= filled, "{allocated} calls, and {filled} without allocation");
+}
+
+/// The zeros ahead of the writer must not touch a record, in a new or in a reopened journal.
+#[test]
+fn records_of_any_size_survive_in_allocated_segments() {
+    let payload = |seq: u64| vec![seq as u8; if seq.is_multiple_of(30) { 200_000 } else { 9001 }];
+    on_both_disks(|disk, dir| {
+        let mut now = Duration::ZERO;
+        for last in [0, 100, 200] {
+            let options = Options { segment_bytes: 1 << 20, ..options(dir) };
+            let (mut journal, recovery) = InlineJournal::open(options, Arc::clone(disk)).unwrap();
+            assert_eq!(recovery.report().torn, None);
+            assert_eq!(recovered_records(recovery).len() as u64, last);
+            for seq in last + 1..=last + 100 {
+                apply(&mut journal, &mut now, vec![put(1, seq, &payload(seq))]);
+            }
+            for seq in 1..=last + 100 {
+                assert_eq!(read(&journal, 1, seq).unwrap(), payload(seq));
+            }
+        }
     });
 }

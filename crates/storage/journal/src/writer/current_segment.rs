@@ -4,10 +4,10 @@ use std::io;
 use std::sync::Arc;
 
 use crate::disk::File;
-use crate::format::SegmentHeader;
+use crate::format::{SegmentHeader, TRAILER_SPACE};
 use crate::index::{Index, SegmentState, Slot};
 use crate::manifest::{Manifest, ManifestEntry};
-use crate::segment_worker::write_header;
+use crate::segment_worker::{FILL_AHEAD_BYTES, fill_with_zeros, write_header};
 
 /// The write position of the current segment.
 #[derive(Debug)]
@@ -23,6 +23,8 @@ pub(super) struct CurrentSegment {
     pub(super) end: u32,
     /// Offset up to which the segment is synced.
     pub(super) synced: u32,
+    /// See [`Segment::filled`](crate::index::Segment::filled).
+    pub(super) filled: u64,
     /// An upper bound for the length of the summary, which the segment must have room for.
     pub(super) summary_bytes: u64,
 }
@@ -42,8 +44,26 @@ impl CurrentSegment {
             seed: segment.seed,
             end: segment.written,
             synced: segment.written,
+            filled: bytes,
             summary_bytes: segment.builder().max_len(),
         }
+    }
+
+    /// Writes `records` at the end of the segment. Not synced.
+    ///
+    /// The first sync of a block that is only allocated also commits file system metadata. Zeros
+    /// after a small write let many later syncs share one such commit.
+    pub(super) fn append(&mut self, records: &[u8]) -> io::Result<()> {
+        let length = records.len() as u64;
+        let end = u64::from(self.end) + length;
+        if end > self.filled.max(FILL_AHEAD_BYTES) {
+            let ahead = if length < FILL_AHEAD_BYTES / 2 { FILL_AHEAD_BYTES } else { 0 };
+            self.filled = (end + ahead).min(self.header.bytes - TRAILER_SPACE);
+            fill_with_zeros(&*self.file, end, self.filled)?;
+        }
+        self.file.write_at(records, self.end.into())?;
+        self.end = end as u32;
+        Ok(())
     }
 
     /// Makes the header durable before the first record is written. If a crash lost only the
