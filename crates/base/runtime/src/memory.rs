@@ -159,7 +159,7 @@ table! {
         taps: objects = TAPS_BYTES,
         /// Deduplication keys.
         deduplication: publishing = limit / 4,
-        /// Bodies of queued transient messages. The excess is spilled to the journal.
+        /// The upper bound for bodies of queued transient messages that are not in the journal.
         transient_bodies: publishing = limit / 8,
         /// The upper bound of `memory.message_cache`.
         message_cache: publishing = limit / 8,

@@ -88,6 +88,9 @@ use crate::{queue_types, subsystem_config};
 const JOURNAL_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a stopping node waits for its links and Raft groups.
 const CLUSTER_STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Enough for bursts and for the unacknowledged messages of busy queues. Longer backlogs belong on
+/// disk, however much memory the host has.
+const MAX_TRANSIENT_BYTES_PER_SHARD: u64 = 32 << 20;
 /// Store key under which a clean shutdown records its boot nonce and how far each queue has
 /// delivered.
 const DELIVERY_MARKS_KEY: &[u8] = &[CALLER_KEY_PREFIX, b'm'];
@@ -603,7 +606,8 @@ impl OpenedStorage {
         let shard_count = shards.len() as u64;
         let body_budget = MemoryUsage {
             cached: resource_limits.message_cache / shard_count,
-            memory_only: Sizes::new(resource_limits.memory_limit).transient_bodies / shard_count,
+            memory_only: MAX_TRANSIENT_BYTES_PER_SHARD
+                .min(Sizes::new(resource_limits.memory_limit).transient_bodies / shard_count),
         };
         shards.accept_peers();
         let mut shard_tasks = Vec::new();

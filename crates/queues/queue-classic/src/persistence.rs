@@ -308,7 +308,9 @@ impl ClassicQueue {
         let seq = entry.seq;
         self.persistence.last_seq = seq.0;
         let durable = enqueue.persistent && self.spec.durable;
-        if !durable && !self.is_moving() && !cx.should_spill() {
+        let (held, consumers) =
+            (self.bodies.usage().memory_only, self.state_machine.consumer_count());
+        if !durable && !self.is_moving() && !cx.should_spill(held, consumers > 0) {
             return false;
         }
         let mut meta = self.state_machine.initial_meta(cx.now, entry);

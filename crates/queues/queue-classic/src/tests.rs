@@ -216,6 +216,32 @@ fn publish(queue: &mut ClassicQueue, cx: &mut ShardContext, count: u64) {
 }
 
 #[test]
+fn transient_backlogs_leave_memory_for_other_queues() {
+    let (mut cx, _inbox) = test_context();
+    let budget = cx.budget.memory_only;
+    for _ in 0..70 {
+        let mut queue = ClassicQueue::new(limited_spec(None, Overflow::DropHead), cx.now);
+        let enqueue = Enqueue {
+            queue: queue.spec.id,
+            content: Content::Owned(Message::from_parts("", "q", &[0, 0], &[0; 1000])),
+            persistent: false,
+            priority: None,
+            ttl: None,
+            restored: None,
+            is_expendable: false,
+            confirm_target: ConfirmTarget::None,
+        };
+        let others = cx.usage.memory_only;
+        while !queue.publish(&mut cx, &enqueue, false).needs_sync {
+            cx.usage.memory_only = others + queue.bodies.usage().memory_only;
+        }
+        assert!(cx.usage.memory_only > others.max(budget / 4), "a burst stays in memory");
+    }
+    assert!(!cx.should_spill(budget / 4, true), "{:?}", cx.usage);
+    assert!(cx.should_spill(budget / 2, true), "{:?}", cx.usage);
+}
+
+#[test]
 fn transient_messages_of_a_moving_queue_are_stored_and_recovered() {
     let (mut cx, _inbox) = test_context();
     let mut queue = ClassicQueue::new(test_spec(""), cx.now);

@@ -29,6 +29,8 @@ use crate::totals::{Counters, Totals};
 /// Number of read buffers that may stay pinned regardless of the cache budget, so that short-lived
 /// messages are not copied.
 const MIN_PINNED_BUFFERS: u64 = 16;
+/// See [`ShardContext::should_spill`].
+const IDLE_SHARE_DIVISOR: u64 = 128;
 
 /// A request from a shard to the queue reaper.
 #[derive(Debug)]
@@ -183,10 +185,16 @@ impl ShardContext {
         self.dirty.retain(|dirty| *dirty != queue);
     }
 
-    /// Whether memory-only bodies exceed their budget, so that new transient messages must be
-    /// spilled to the journal.
-    pub fn should_spill(&self) -> bool {
-        self.usage.memory_only > self.budget.memory_only
+    /// Whether a queue with `held` bytes of memory-only bodies must spill new transient messages
+    /// to the journal.
+    ///
+    /// A queue may hold only a share of what is free, so that backlogs leave room for the queues
+    /// that flow. Those without consumers get the least, because they may never give it back.
+    pub fn should_spill(&self, held: u64, has_consumers: bool) -> bool {
+        let (used, budget) = (self.usage.memory_only, self.budget.memory_only);
+        let Some(free) = budget.checked_sub(used) else { return true };
+        let is_plentiful = used <= budget / 4;
+        held > if has_consumers || is_plentiful { free } else { free / IDLE_SHARE_DIVISOR }
     }
 
     /// Bytes that may be read ahead without overfilling the cache.
