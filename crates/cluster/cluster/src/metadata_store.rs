@@ -62,7 +62,7 @@ pub struct MetadataStore {
     loaded_index: Option<u64>,
     /// LSN of the last entry that was committed before its sync.
     early_lsn: AtomicU64,
-    last_submitted: Box<dyn Fn() -> Lsn + Send + Sync>,
+    last_submitted: Box<dyn Fn(bool) -> Lsn + Send + Sync>,
     durable: watch::Receiver<Lsn>,
     pub local_node: LocalNode,
     pub read_lease: ReadLease,
@@ -147,8 +147,9 @@ pub struct MetadataStoreDeps {
     pub published: Arc<ArcSwap<State>>,
     pub observer: Box<dyn MetadataObserver>,
     pub kv: Arc<dyn KvStore>,
-    /// Returns the LSN of the journal's latest operation.
-    pub last_submitted: Box<dyn Fn() -> Lsn + Send + Sync>,
+    /// Returns the LSN of the journal's latest operation. With `true`, the journal syncs it without
+    /// waiting for its sync delay.
+    pub last_submitted: Box<dyn Fn(bool) -> Lsn + Send + Sync>,
     pub durable: watch::Receiver<Lsn>,
     pub local_node: LocalNode,
 }
@@ -634,7 +635,7 @@ impl MetadataStore {
         };
         // The store must never be ahead of the durable log, because that reveals a journal that
         // has lost data. If this wait is cancelled, `unsaved` is lost and the store needs a rewrite.
-        let (index, lsn) = (writer.index.take(), (self.last_submitted)());
+        let (index, lsn) = (writer.index.take(), (self.last_submitted)(sync));
         if self.durable.clone().wait_for(|durable| *durable >= lsn).await.is_err() {
             return Err(StoreError { reason: "the journal has stopped".into() });
         }

@@ -399,8 +399,13 @@ impl OpenedStorage {
         let deps = MetadataStoreDeps {
             published: Arc::clone(&router.state),
             kv,
-            last_submitted: Box::new(move || {
-                journal.upgrade().map_or(Lsn(u64::MAX), |journal| journal.submit(Vec::new()))
+            last_submitted: Box::new(move |sync| {
+                let Some(journal) = journal.upgrade() else { return Lsn(u64::MAX) };
+                let lsn = journal.submit(Vec::new());
+                if sync {
+                    journal.request_sync();
+                }
+                lsn
             }),
             durable: self.durable.clone(),
             observer: Box::new(MetadataFanout {

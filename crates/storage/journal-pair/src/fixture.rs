@@ -58,7 +58,7 @@ pub(super) fn isolated_pair_context(
         published: Arc::clone(&router.state),
         observer: Box::new(NoopObserver),
         kv: Arc::new(MemoryStore::new()),
-        last_submitted: Box::new(Lsn::default),
+        last_submitted: Box::new(|_| Lsn::default()),
         durable: watch::channel(Lsn(0)).1,
         local_node,
     };
