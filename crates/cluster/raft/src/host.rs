@@ -36,6 +36,7 @@ use crate::snapshot_transfer::{self, Chunk, IncomingTransfer, TransferProgress};
 use crate::state_machine_adapter::{AppliedState, restore_state_machine};
 use crate::state_machine_handle::StateMachineHandle;
 use crate::supervisor::ballot::Ballot;
+use crate::supervisor::wanted::WantedGroups;
 use crate::supervisor::{self, ElectionState, Wakeup};
 use crate::types::{AppendRequest, Types, VoteRequest, VoteResponse, log_id, vote};
 use crate::vote_guard::ContactSource::{self, Session, Sessionless};
@@ -171,6 +172,7 @@ pub(crate) struct HostShared {
     /// Requests waiting for a group to be started, by group address.
     pub(crate) start_waiters: Mutex<BTreeMap<GroupId, Vec<oneshot::Sender<Arc<Group>>>>>,
     pub(crate) wakeup: Arc<Wakeup>,
+    pub(crate) wanted: Mutex<WantedGroups>,
     pub(crate) events: mpsc::UnboundedSender<MaintenanceEvent>,
     /// Awake groups that are subject to hibernation.
     pub(crate) awake_groups: Mutex<BTreeSet<GroupId>>,
@@ -252,6 +254,7 @@ impl Host {
             by_address: RwLock::default(),
             start_waiters: Mutex::default(),
             wakeup: Arc::clone(&wakeup),
+            wanted: Mutex::default(),
             events,
             awake_groups: Mutex::default(),
             wake_permits: Arc::new(Semaphore::new(hibernation::policy::MAX_WAKING_LEADERS)),
@@ -433,8 +436,10 @@ impl Host {
         self.shared.group(id).ok_or(NotLeader)?.propose(payload)
     }
 
-    /// Makes the supervisor handle this group first, because a client is waiting for its leader.
+    /// Makes all nodes elect this group first, because a client is waiting for its leader. This
+    /// node need not be a member.
     pub fn prioritize_election(&self, id: GroupId) {
+        self.shared.request_leader(id);
         if let Some(group) = self.shared.group(id) {
             group.state_machine.mark_used();
             self.shared.wakeup.check_group(id);
@@ -487,6 +492,8 @@ impl Host {
     /// Reports that a connection to `node` was established.
     pub fn on_up(&self, node: NodeId) {
         self.shared.links.on_up(node);
+        let wanted = self.shared.wanted.lock().ids();
+        self.shared.notify_wanted(node, &wanted);
         // A member that was down when its group was created does not know that it is behind.
         let mut lagging = self.shared.all_groups();
         lagging.retain(|group| {
@@ -779,6 +786,10 @@ impl HostShared {
             }
             Request::LeaderProbe { groups } => {
                 Some(codec::encode(&self.handle_probe(from, &groups)))
+            }
+            Request::LeadersWanted { groups } => {
+                self.add_wanted(groups);
+                Some(Bytes::new())
             }
             Request::SnapshotChunk { group, session, seq, chunk } => {
                 let group = self.wait_for_group(group).await?;

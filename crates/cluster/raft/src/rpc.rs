@@ -54,11 +54,11 @@ pub fn message_group(message: &[u8]) -> Option<GroupId> {
     codec::peek(message.get(1..)?).ok()
 }
 
-/// Returns whether a request passed to the transport is a leader probe or a vote request. These are
+/// Returns whether a request passed to the transport concerns elections. These requests are
 /// small, and may overtake other traffic.
 pub fn is_election_request(request: &[u8]) -> bool {
-    // The variant indexes of `Vote`, `PreVote` and `LeaderProbe`.
-    matches!(request.first(), Some(0 | 1 | 3))
+    // The variant indexes of `Vote`, `PreVote`, `LeaderProbe` and `LeadersWanted`.
+    matches!(request.first(), Some(0 | 1 | 3 | 5))
 }
 
 /// A request between hosts.
@@ -74,6 +74,8 @@ pub(crate) enum Request {
     LeaderProbe { groups: Vec<(GroupId, u64, Option<LogId>)> },
     /// Chunk number `seq` of a snapshot transfer.
     SnapshotChunk { group: GroupId, session: u64, seq: u64, chunk: Chunk },
+    /// Reports that clients are waiting for the leaders of these groups, given by ID, not address.
+    LeadersWanted { groups: Vec<GroupId> },
 }
 
 impl Request {

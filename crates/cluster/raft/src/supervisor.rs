@@ -9,7 +9,8 @@
 //! and repeats until none is left.
 //!
 //! Concurrent elections are limited. Each needs several syncs and messages, and the most urgent
-//! groups should not have to compete with all others for them.
+//! groups should not have to compete with all others for them. A round therefore campaigns in small
+//! waves, and elects the [`wanted`] groups after each.
 //!
 //! A leader that is no longer connected to a majority steps down: it cannot commit, and the other
 //! members may have elected a new leader.
@@ -37,11 +38,14 @@ use crate::vote_guard::ContactSource::{Session, Sessionless};
 
 pub(crate) mod ballot;
 pub(crate) mod plan;
+pub(crate) mod wanted;
 
 /// The first probe of a round is small so that the most urgent groups get a fast reply.
 const FIRST_PROBE_GROUPS: usize = 8;
 const MAX_PROBE_GROUPS: usize = 512;
 const MAX_CONCURRENT_ELECTIONS: usize = 64;
+/// A wanted group waits for one wave, and shares the CPU and the disks with those of other nodes.
+const ELECTIONS_PER_WAVE: usize = 16;
 /// Timeouts for the first probe response and for each subsequent response.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const NEXT_PROBE_RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -214,6 +218,7 @@ struct RoundOutcome {
 
 /// Probes the leaderless groups among `to_probe` (all groups if `None`), most recently used first.
 async fn run_round(shared: &Arc<HostShared>, to_probe: Option<BTreeSet<GroupId>>) -> RoundOutcome {
+    shared.wanted.lock().expire();
     let mut leaderless: Vec<Arc<Group>> = match to_probe {
         Some(to_probe) => to_probe.into_iter().filter_map(|id| shared.group(id)).collect(),
         None => shared.all_groups(),
@@ -232,12 +237,7 @@ async fn run_round(shared: &Arc<HostShared>, to_probe: Option<BTreeSet<GroupId>>
         is_leaderless
     });
     let mut probed: BTreeSet<GroupId> = leaderless.iter().map(|group| group.id).collect();
-    // Let elections in progress finish.
-    leaderless.retain(|group| !group.state_machine.ballot.is_busy(|node| shared.is_up(node)));
-    leaderless.sort_by_cached_key(|group| {
-        let is_critical = group.detection == FailureDetection::Heartbeats;
-        std::cmp::Reverse((is_critical, group.state_machine.last_used()))
-    });
+    order_for_election(shared, &mut leaderless);
     let (first, others) = leaderless.split_at(FIRST_PROBE_GROUPS.min(leaderless.len()));
     let (others, rest) = others.split_at(MAX_PROBE_GROUPS.min(others.len()));
     for batch in [first, others] {
@@ -248,6 +248,15 @@ async fn run_round(shared: &Arc<HostShared>, to_probe: Option<BTreeSet<GroupId>>
     let remaining: BTreeSet<GroupId> = rest.iter().map(|group| group.id).collect();
     probed.retain(|id| !remaining.contains(id));
     RoundOutcome { probed, remaining }
+}
+
+/// Sorts `groups` by urgency, and removes those whose election is in progress.
+fn order_for_election(shared: &HostShared, groups: &mut Vec<Arc<Group>>) {
+    groups.retain(|group| !group.state_machine.ballot.is_busy(|node| shared.is_up(node)));
+    groups.sort_by_cached_key(|group| {
+        let is_critical = group.detection == FailureDetection::Heartbeats;
+        std::cmp::Reverse((is_critical, group.state_machine.last_used()))
+    });
 }
 
 /// Steps down as leader of a group that has lost its majority.
@@ -268,6 +277,32 @@ async fn step_down(group: Arc<Group>) {
 
 async fn probe_and_elect(shared: &Arc<HostShared>, groups: &[Arc<Group>]) {
     let link_changes = shared.links.change_count();
+    let elections = plan_elections(shared, groups).await;
+    for wave in elections.chunks(ELECTIONS_PER_WAVE) {
+        hold_elections(shared, wave.to_vec(), link_changes).await;
+        if shared.links.change_count() != link_changes {
+            return;
+        }
+        elect_wanted(shared).await;
+    }
+}
+
+/// Probes and elects one batch of wanted groups. The other groups continue afterwards, even if
+/// these cannot get a leader.
+async fn elect_wanted(shared: &Arc<HostShared>) {
+    let link_changes = shared.links.change_count();
+    let ids = shared.wanted.lock().ids();
+    let mut groups: Vec<Arc<Group>> = ids.into_iter().filter_map(|id| shared.group(id)).collect();
+    // A leader without a majority must step down first, which the next round does.
+    groups.retain(|group| shared.is_leaderless(group) && !shared.has_lost_quorum(group));
+    order_for_election(shared, &mut groups);
+    groups.truncate(MAX_PROBE_GROUPS);
+    let elections = plan_elections(shared, &groups).await;
+    hold_elections(shared, elections, link_changes).await;
+}
+
+/// Probes `groups`, and returns those in which this node should campaign, with the term to exceed.
+async fn plan_elections(shared: &Arc<HostShared>, groups: &[Arc<Group>]) -> Vec<(Arc<Group>, u64)> {
     let voters: Vec<Vec<NodeId>> = groups.iter().map(|group| group.voters()).collect();
     let votes: Vec<_> = groups.iter().map(|group| group.log.vote()).collect();
     for group in groups {
@@ -285,7 +320,11 @@ async fn probe_and_elect(shared: &Arc<HostShared>, groups: &[Arc<Group>]) {
             elections.push((Arc::clone(group), above_term));
         }
     }
-    // Stop if connectivity changes, because the best candidates may then be different.
+    elections
+}
+
+/// Stops if connectivity changes, because the best candidates may then be different.
+async fn hold_elections(shared: &HostShared, elections: Vec<(Arc<Group>, u64)>, link_changes: u64) {
     let elections = stream::iter(elections)
         .take_while(|_| std::future::ready(shared.links.change_count() == link_changes))
         .map(|(group, above_term)| campaign(shared, group, above_term));

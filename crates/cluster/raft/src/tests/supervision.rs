@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use crate::api::Role;
 use crate::group::GroupId;
 use crate::host::FailureDetection;
-use crate::tests::support::{Cluster, GROUP, Recorded, node};
+use crate::tests::support::{Cluster, GROUP, MemoryJournal, Recorded, node};
 
 fn is_leader(recorded: &Recorded) -> bool {
     matches!(recorded.role, Some(Role::Leader { .. }))
@@ -188,14 +188,55 @@ async fn failover_is_batched_and_prioritizes_active_group() {
     for group in &groups {
         cluster.wait_for_any_leader(*group, &[node(2), node(3)]).await;
     }
-    // Each survivor wins half of the groups, with 64 concurrent elections.
+    // Each survivor wins half of the groups, in waves of 16 elections.
     let total_time = started_at.elapsed();
-    assert!(total_time <= 30 * DELAY, "{total_time:?}");
+    assert!(total_time <= 70 * DELAY, "{total_time:?}");
     let requests = cluster.net.requests() - requests;
-    assert!(requests <= 210, "{requests} requests");
+    assert!(requests <= 220, "{requests} requests");
     for group in &groups {
         let terms = [node(2), node(3)].map(|id| cluster.host(id).role(*group).map(term));
         assert_eq!(terms, [Some(2); 2], "one election was enough");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn groups_wanted_by_a_non_member_are_elected_first() {
+    const DELAY: Duration = Duration::from_millis(10);
+    for connects_late in [false, true] {
+        let mut cluster = Cluster::new(3);
+        let groups: Vec<GroupId> = (100..600).map(GroupId).collect();
+        cluster.groups(&groups).await;
+        cluster.boot(node(4), MemoryJournal::new());
+        cluster.net.delay(DELAY);
+        let survivors = [node(2), node(3)];
+        for id in survivors {
+            cluster.net.disconnect(node(1), id);
+            if connects_late {
+                cluster.net.disconnect(node(4), id);
+            }
+        }
+        // The idle groups are already being elected when the client arrives.
+        tokio::time::sleep(5 * DELAY).await;
+        let wanted: Vec<GroupId> = groups.iter().copied().step_by(70).collect();
+        for group in &wanted {
+            cluster.host(node(4)).prioritize_election(*group);
+        }
+        if connects_late {
+            tokio::time::sleep(5 * DELAY).await;
+            for id in survivors {
+                cluster.net.connect(node(4), id);
+            }
+        }
+        let started_at = Instant::now();
+        for group in &wanted {
+            cluster.wait_for_any_leader(*group, &survivors).await;
+        }
+        // Electing all groups takes 16 waves of at least two round trips each.
+        let elapsed = started_at.elapsed();
+        assert!(elapsed <= 30 * DELAY, "{elapsed:?}, connects late: {connects_late}");
+        for group in &groups {
+            cluster.wait_for_any_leader(*group, &survivors).await;
+        }
     }
 }
 

@@ -644,7 +644,7 @@ impl Cluster {
         cluster
     }
 
-    fn boot(&mut self, id: NodeId, log: Arc<MemoryJournal>) {
+    pub(crate) fn boot(&mut self, id: NodeId, log: Arc<MemoryJournal>) {
         let port = MemoryTransport { local_id: id, net: Arc::downgrade(&self.net) };
         let shared: Arc<dyn JournalHandle> = Arc::clone(&log) as _;
         let options = Options {
