@@ -22,6 +22,9 @@ const SEQUENTIAL_DECLARES: usize = 1000;
 pub(crate) fn measure(count: usize) -> Vec<Measurement> {
     let mut cluster = ClusterBuilder::new().set("journal.segment_size", "32MiB").start();
     let empty_rss = cluster.resident_bytes();
+    // Let the background work of the first start finish, which would inflate the baseline.
+    std::thread::sleep(Duration::from_secs(10));
+    let empty_cpu = measure_idle_cpu(&cluster, false);
     let mut client = cluster.channel(0);
     let sequential = count.min(SEQUENTIAL_DECLARES);
     let elapsed = declare_sequentially(&mut client, "many", sequential).expect("declare");
@@ -37,17 +40,18 @@ pub(crate) fn measure(count: usize) -> Vec<Measurement> {
     }];
     // Let the background work caused by the declarations finish.
     std::thread::sleep(Duration::from_secs(10));
-    let cpu_per_mille = measure_idle_cpu(&cluster, false);
+    let cpu_growth = measure_idle_cpu(&cluster, false).saturating_sub(empty_cpu);
     let rss_growth = cluster.resident_bytes().saturating_sub(empty_rss);
     let bytes_per_member = rss_growth / (count as u64 * 3);
     measurements.push(Measurement {
         summary: format!(
-            "{count} idle queues: {} % of one core across three nodes (limit 5 %); \
-             {bytes_per_member} bytes of RSS per member (limit 20480), {} in total",
-            format_percent(cpu_per_mille),
+            "{count} idle queues: {} % of one core (limit 5 %) above the {} % of three empty \
+             nodes; {bytes_per_member} bytes of RSS per member (limit 20480), {} in total",
+            format_percent(cpu_growth),
+            format_percent(empty_cpu),
             crate::format_mib(rss_growth)
         ),
-        passed: cpu_per_mille <= 50 && bytes_per_member <= 20 << 10,
+        passed: cpu_growth <= 50 && bytes_per_member <= 20 << 10,
     });
     let recovery_time = restart_all(&mut cluster, count);
     measurements.push(Measurement {
