@@ -795,6 +795,9 @@ impl HostShared {
                 let group = self.wait_for_group(group).await?;
                 group.on_snapshot_chunk(from, session, seq, chunk).await
             }
+            Request::Term { group } => {
+                Some(codec::encode(&self.group_by_address(group)?.log.term()))
+            }
         }
     }
 

@@ -60,6 +60,7 @@ mod state_machine_handle;
 mod types;
 
 // Leader election and background maintenance.
+mod leadership;
 mod log_budget;
 mod maintenance;
 mod supervisor;

@@ -57,8 +57,8 @@ pub fn message_group(message: &[u8]) -> Option<GroupId> {
 /// Returns whether a request passed to the transport concerns elections. These requests are
 /// small, and may overtake other traffic.
 pub fn is_election_request(request: &[u8]) -> bool {
-    // The variant indexes of `Vote`, `PreVote`, `LeaderProbe` and `LeadersWanted`.
-    matches!(request.first(), Some(0 | 1 | 3 | 5))
+    // The variant indexes of `Vote`, `PreVote`, `LeaderProbe`, `LeadersWanted` and `Term`.
+    matches!(request.first(), Some(0 | 1 | 3 | 5 | 6))
 }
 
 /// A request between hosts.
@@ -76,6 +76,8 @@ pub(crate) enum Request {
     SnapshotChunk { group: GroupId, session: u64, seq: u64, chunk: Chunk },
     /// Reports that clients are waiting for the leaders of these groups, given by ID, not address.
     LeadersWanted { groups: Vec<GroupId> },
+    /// Queries the term of a replica without waking it.
+    Term { group: GroupId },
 }
 
 impl Request {

@@ -30,7 +30,7 @@ use queue_shard::rpc::response::QueueResponse;
 use queue_shard::rpc::transport::QueueTransport;
 use queue_shard::shards::Shards;
 use queue_shard::spec::QueueSpec;
-use raft::api::{Role, StateMachine};
+use raft::api::{BoxedFuture, Role, StateMachine};
 use raft::group::GroupId;
 use runtime::memory::{LinkBudget, Pool, Reservation};
 use stream_core::protocol::ReadMessage;
@@ -226,6 +226,11 @@ impl ReplicaHost for NodeClusterHandle {
 
     fn propose(&self, queue: QueueId, entry: Bytes) -> bool {
         self.cluster.host.propose(GroupId::from(queue), entry).is_ok()
+    }
+
+    fn confirm_leadership(&self, queue: QueueId, term: u64) -> BoxedFuture<bool> {
+        let host = self.cluster.host.clone();
+        Box::pin(async move { host.confirm_leadership(queue.into(), term).await })
     }
 
     fn request_leader(&self, queue: QueueId) {

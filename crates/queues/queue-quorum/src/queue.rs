@@ -13,12 +13,13 @@ use model::time::{Millis, Timestamp};
 use queue_core::queue::Queue;
 use queue_shard::browse::{BrowseBatch, BrowseRequest};
 use queue_shard::capacity::ConsumerCapacity;
-use queue_shard::command::{InternalEvent, QueueOp, ShardEvent};
+use queue_shard::command::{Batch, Command, InternalEvent, QueueOp, ShardEvent};
 use queue_shard::context::ShardContext;
-use queue_shard::rpc::client::Leader;
-use queue_shard::rpc::command::CommandRequest;
+use queue_shard::rpc::client::{Leader, Waiter};
+use queue_shard::rpc::command::{CommandRequest, QueueCommand, read_query};
 use queue_shard::rpc::proxy::QueueProxy;
 use queue_shard::rpc::queues::RpcQueue;
+use queue_shard::rpc::response::{QueueEvent, QueueResponse, Reply};
 use queue_shard::rpc::version::FormatError;
 use queue_shard::settings::TypeSettings;
 use queue_shard::spec::{Placement, QueueSpec};
@@ -215,12 +216,49 @@ impl QuorumQueue {
 
     /// Handles command batches addressed to this node as the leader. Their term does not matter,
     /// because the log deduplicates them across terms.
-    fn on_commands(&mut self, request: Bytes) {
+    fn on_commands(&mut self, cx: &ShardContext, request: Bytes) {
+        let request = CommandRequest::decode(request);
+        if let Some(query) = request.as_ref().ok().and_then(|it| read_query(&it.batches)) {
+            return self.on_query(cx, query);
+        }
         let Some(replica) = &mut self.replica else { return };
-        let result = CommandRequest::decode(request).and_then(|it| replica.on_commands(it.batches));
+        let result = request.and_then(|it| replica.on_commands(it.batches));
         if let Err(error) = result {
             tracing::error!(queue = %self.proxy.spec.name, vhost = %self.proxy.spec.vhost, %error,
                 "dropping a malformed command batch");
+        }
+    }
+
+    /// On the leader, answers a query once a majority has confirmed the leadership, or declines it.
+    fn on_query(
+        &mut self,
+        cx: &ShardContext,
+        (to, number, command): (NodeBoot, u64, QueueCommand),
+    ) {
+        let (Some(term), Some(replica)) = (self.leader_term(), &mut self.replica) else { return };
+        let reply = replica.query(cx.now, &self.proxy.spec, to, &command);
+        self.proxy.used_at = cx.now;
+        let (host, shards) = (Arc::clone(&self.host), Arc::clone(&cx.shards));
+        let (queue, boot) = (self.proxy.spec.id, to.boot);
+        runtime::task::spawn(async move {
+            let is_leader = reply.is_some() && host.confirm_leadership(queue, term).await;
+            let reply = reply.filter(|_| is_leader).unwrap_or(Reply::Lost);
+            let events = vec![QueueEvent::Reply { number, reply }];
+            let response =
+                QueueResponse { queue, term, boot, first: 0, up_to: 0, expected: 0, events };
+            if to == host.local_boot() {
+                shards.post(queue, Batch::single(Command::response(response)));
+            } else {
+                host.send_response(to.node, &response);
+            }
+        });
+    }
+
+    fn send_to_leader(&mut self, cx: &ShardContext, leader: Leader, request: Bytes) {
+        if leader.node == self.proxy.client.local_boot().node {
+            self.on_commands(cx, request);
+        } else {
+            self.host.send_commands(leader.node, self.proxy.spec.id, request);
         }
     }
 
@@ -332,11 +370,7 @@ impl QuorumQueue {
         let mut has_sent = false;
         while let Some((leader, batch)) = self.proxy.client.next_batch() {
             has_sent = true;
-            if leader.node == self.proxy.client.local_boot().node {
-                self.on_commands(batch);
-            } else {
-                self.host.send_commands(leader.node, self.proxy.spec.id, batch);
-            }
+            self.send_to_leader(cx, leader, batch);
         }
         has_sent
     }
@@ -461,8 +495,18 @@ impl RpcQueue for QuorumQueue {
                 consume.spec.exclusive = false;
                 self.proxy.handle(cx, QueueOp::Consume(consume));
             }
+            (QueueOp::Request(command, reply_to), _) => {
+                match self.proxy.client.query_target(&command) {
+                    Some(leader) => {
+                        let request =
+                            self.proxy.client.query(cx.now, command, Waiter::Reply(reply_to));
+                        self.send_to_leader(cx, leader, request);
+                    }
+                    None => self.proxy.handle(cx, QueueOp::Request(command, reply_to)),
+                }
+            }
             (QueueOp::Configure(spec), _) => self.configure(cx, *spec),
-            (QueueOp::RemoteCommands { batch }, _) => self.on_commands(batch),
+            (QueueOp::RemoteCommands { batch }, _) => self.on_commands(cx, batch),
             (QueueOp::Browse(request), Some(replica)) => {
                 // The client can learn of a new leader before the local replica steps down.
                 if self.proxy.client.leader().map(|leader| leader.term) == replica.leader_term() {

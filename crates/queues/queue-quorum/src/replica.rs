@@ -352,6 +352,39 @@ impl Replica {
         Ok(())
     }
 
+    /// On the leader, answers a [query](command::FIRST_QUERY) from the applied state, or returns
+    /// `None` if it needs a log entry. That state has every confirmed publish unless there is a
+    /// later leader, which the caller must rule out afterwards.
+    pub(crate) fn query(
+        &mut self,
+        now: Timestamp,
+        spec: &QueueSpec,
+        sender: NodeBoot,
+        command: &QueueCommand,
+    ) -> Option<Reply> {
+        // A declined query returns as a command, which must follow a tick that is due.
+        self.run_timers(now);
+        let leader = self.leader.as_ref().filter(|_| self.stop_reason.is_none())?;
+        let is_current = self.machine.next_deadline().is_none_or(|deadline| deadline > now)
+            && self.machine.settings().is_none_or(|settings| *settings == spec.settings)
+            && !self.machine.needs_hello(sender);
+        let Reply::Counted(mut counts) = self.machine.count_reply() else { return None };
+        counts.is_forwarding = leader.forwarder.is_forwarding();
+        if !is_current || matches!(command, QueueCommand::Count) {
+            return is_current.then_some(Reply::Counted(counts));
+        }
+        // A get renews an expiring queue, and is refused if the queue has a single active consumer.
+        // It also does not overtake a publish or a requeue that has arrived before it.
+        let settings = spec.settings.queue()?;
+        let is_empty = matches!(command, QueueCommand::Get { .. })
+            && (counts.ready, settings.expires, settings.single_active_consumer)
+                == (0, None, false)
+            && leader.internal_commands.is_empty()
+            && !self.has_unapplied_commands();
+        self.counters.gets_empty += u64::from(is_empty);
+        is_empty.then_some(Reply::Empty)
+    }
+
     /// Queues an internal command at the front of the next entry. Does nothing on a follower.
     pub(crate) fn submit_internal(&mut self, command: QueueCommand) {
         if let Some(leader) = &mut self.leader {

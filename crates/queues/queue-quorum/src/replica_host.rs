@@ -12,7 +12,7 @@ use model::time::Millis;
 use queue_shard::rpc::client::Leader;
 use queue_shard::rpc::transport::QueueTransport;
 use queue_shard::settings::TypeSettings;
-use raft::api::StateMachine;
+use raft::api::{BoxedFuture, StateMachine};
 use raft::bootstrap::Bootstrap;
 use raft::group::GroupId;
 use runtime::memory::{LinkBudget, Pool, Reservation};
@@ -64,6 +64,9 @@ pub trait ReplicaHost: QueueTransport {
     /// Proposes a log entry. Returns `false` if it was not accepted, for example because this node
     /// is not the leader.
     fn propose(&self, queue: QueueId, entry: Bytes) -> bool;
+
+    /// See [`raft::host::Host::confirm_leadership`].
+    fn confirm_leadership(&self, queue: QueueId, term: u64) -> BoxedFuture<bool>;
 
     /// Signals that local commands are waiting for the queue to have a leader.
     fn request_leader(&self, queue: QueueId);

@@ -658,7 +658,12 @@ impl QueueStateMachine {
         cx.reply(Reply::Deleted(result));
     }
 
-    fn count_reply(&self) -> Reply {
+    /// Whether the `Hello` of `sender` is outstanding, and would requeue messages of earlier boots.
+    pub(crate) fn needs_hello(&self, sender: NodeBoot) -> bool {
+        self.applied_commands.last_applied(sender) == 0 && self.nodes().contains(&sender.node)
+    }
+
+    pub(crate) fn count_reply(&self) -> Reply {
         if self.is_deleted {
             return Reply::Stopped;
         }

@@ -165,9 +165,11 @@ fn requests_match_golden() {
         requests.push(Request::SnapshotChunk { group: GroupId(1), session: 2, seq: 3, chunk });
     }
     requests.push(Request::LeadersWanted { groups: vec![GroupId(6)] });
+    requests.push(Request::Term { group: GroupId(6) });
     golden::assert_covers! { requests;
         Request::Vote { .. }, Request::PreVote { .. }, Request::Transfer { .. },
         Request::LeaderProbe { .. }, Request::SnapshotChunk { .. }, Request::LeadersWanted { .. },
+        Request::Term { .. },
     };
     golden::assert_values("raft-requests", &requests, Request::encode, |bytes| {
         Request::decode(bytes).unwrap()

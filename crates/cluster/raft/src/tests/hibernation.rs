@@ -64,6 +64,20 @@ async fn active_group_stays_awake() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn leadership_is_confirmed_by_a_majority_without_waking() {
+    let (cluster, leader) = hibernating_cluster().await;
+    let followers: Vec<_> = cluster.ids().into_iter().filter(|id| *id != leader).collect();
+    assert!(cluster.host(leader).confirm_leadership(GROUP, 1).await);
+    assert!(!cluster.host(leader).confirm_leadership(GROUP, 2).await);
+    assert!(!cluster.host(followers[0]).confirm_leadership(GROUP, 1).await);
+    assert!(cluster.ids().iter().all(|id| cluster.is_hibernating(*id)));
+    for follower in followers {
+        cluster.host(follower).group(GROUP).unwrap().advance_term(2).await.unwrap();
+    }
+    assert!(!cluster.host(leader).confirm_leadership(GROUP, 1).await);
+}
+
+#[tokio::test(start_paused = true)]
 async fn status_does_not_wake_group() {
     let (cluster, leader) = hibernating_cluster().await;
     for id in cluster.ids() {

@@ -482,3 +482,34 @@ fn acknowledgement_of_a_cancelled_consumer_is_not_deferred() {
     leader.ack_first();
     assert!(leader.commit(1));
 }
+
+#[test]
+fn query_needs_no_entry_unless_it_has_an_effect_or_a_timer_is_due() {
+    let get = QueueCommand::get(ConnectionId(1), AckMode::Client, u64::MAX);
+    let ask = |expires: Option<Millis>, query: &QueueCommand, now: u64| {
+        let spec = QueueSpec {
+            id: QueueId(9),
+            vhost: "/".into(),
+            name: "q".into(),
+            durable: true,
+            keeps_transient: false,
+            settings: Settings { expires, ..Settings::new(Semantics::Quorum) }.into(),
+            dead_letter: None,
+            placement: Placement::Quorum { members: Vec::new(), initial_leader: None },
+        };
+        let mut replica = Replica::new(KeyspaceId(1), Arc::default());
+        replica.become_leader(1, &spec);
+        if let Some(entry) = replica.next_proposal(Timestamp(1)) {
+            replica.machine.apply(entry, &mut Vec::new()).expect("valid entry");
+            replica.leader.as_mut().unwrap().in_flight.clear();
+        }
+        let reply = replica.query(Timestamp(now), &spec, LOST_BOOT, query).unwrap_or(Reply::Lost);
+        (reply, replica.next_proposal(Timestamp(now)).is_some())
+    };
+    let expires = Some(Millis(100));
+    assert!(matches!(ask(None, &get, 2), (Reply::Empty, false)));
+    assert!(matches!(ask(None, &QueueCommand::Purge, 2), (Reply::Lost, false)));
+    assert!(matches!(ask(expires, &get, 2), (Reply::Lost, false)));
+    assert!(matches!(ask(expires, &QueueCommand::Count, 2), (Reply::Counted(_), false)));
+    assert!(matches!(ask(expires, &QueueCommand::Count, 200), (Reply::Lost, true)));
+}

@@ -26,7 +26,7 @@ impl Stats {
             delivered_no_ack: self.delivered_no_ack,
             gets: self.gets,
             gets_no_ack: self.gets_no_ack,
-            gets_empty: self.gets_empty,
+            gets_empty: self.gets_empty + local.gets_empty,
             redelivered: self.redelivered,
             acknowledged: self.acknowledged,
             ..*local

@@ -35,6 +35,7 @@
 
 pub(super) mod failover;
 mod outage;
+mod query;
 mod retry;
 pub mod waiter;
 mod window;
@@ -169,6 +170,9 @@ pub struct QueueClient {
     resend_buffer: ResendBuffer<PendingCommand>,
     /// Requests that were applied but have no reply yet, by command number.
     awaiting_reply: BTreeMap<u64, Request>,
+    /// The unanswered queries, by number.
+    queries: BTreeMap<u64, PendingCommand>,
+    last_query: u64,
     consumers: BTreeMap<ConsumerId, LocalConsumer>,
     /// The attach in progress, if any.
     attaching: Option<AttachState>,
@@ -209,6 +213,8 @@ impl QueueClient {
             last_progress: Timestamp(0),
             resend_buffer: ResendBuffer::default(),
             awaiting_reply: BTreeMap::new(),
+            queries: BTreeMap::new(),
+            last_query: command::FIRST_QUERY,
             consumers: BTreeMap::new(),
             attaching: None,
             disk_full_at: Timestamp(0),
@@ -318,6 +324,7 @@ impl QueueClient {
 
     /// Numbers a command and buffers it for the next batch.
     pub fn submit(&mut self, now: Timestamp, command: QueueCommand, waiter: Waiter) {
+        self.submit_queries(now);
         if self.is_unused() {
             self.push(now, QueueCommand::Hello, Waiter::None);
         }
@@ -414,6 +421,9 @@ impl QueueClient {
     /// resent to the new leader in order, followed by an `Attach`.
     pub(super) fn switch_leader(&mut self, now: Timestamp, leader: Option<Leader>) {
         let (previous, was_hinted) = (self.leader(), matches!(self.leader, KnownLeader::Hinted(_)));
+        if leader != previous {
+            self.submit_queries(now);
+        }
         self.leader = leader.map_or(KnownLeader::None, KnownLeader::Confirmed);
         if leader == previous {
             if was_hinted {
@@ -451,7 +461,8 @@ impl QueueClient {
 
     /// When [`Self::tick`] must be called next.
     pub fn deadline(&self) -> Option<Timestamp> {
-        self.resend_deadline().into_iter().chain(self.deferral_deadline()).min()
+        let deadlines = [self.resend_deadline(), self.deferral_deadline(), self.query_deadline()];
+        deadlines.into_iter().flatten().min()
     }
 
     fn resend_deadline(&self) -> Option<Timestamp> {
@@ -468,6 +479,9 @@ impl QueueClient {
     /// Submits the deferred requests that are due. Recovers from lost messages after the deadline,
     /// by resending or by using the leader hint.
     pub fn tick(&mut self, now: Timestamp) {
+        if self.query_deadline().is_some_and(|deadline| deadline <= now) {
+            self.submit_queries(now);
+        }
         if self.deferral_deadline().is_some_and(|deadline| deadline <= now) {
             for Request { command, reply_to } in self.failover.take_deferred() {
                 // The connection may have closed in the meantime.
@@ -558,6 +572,10 @@ impl QueueClient {
     ) {
         let Some(leader) = self.leader() else { return };
         if leader.term != response.term || response.boot != self.local_boot.boot {
+            return;
+        }
+        // An answered query is no sign that the numbered commands have arrived.
+        if self.on_query_response(now, &response) {
             return;
         }
         (self.last_progress, self.leader) = (now, KnownLeader::Confirmed(leader));
@@ -963,6 +981,7 @@ impl QueueClient {
     pub fn close(mut self, outboxes: &mut Outboxes) {
         let mut unnumbered = std::mem::take(&mut self.after_deletion);
         unnumbered.append(&mut self.parked);
+        unnumbered.extend(std::mem::take(&mut self.queries).into_values());
         for pending in unnumbered.into_iter().chain(self.resend_buffer.take_all()) {
             match pending.waiter {
                 Waiter::Publisher(publish)

@@ -41,6 +41,9 @@ pub const ENTRY_HEADER_LEN: usize = 9;
 pub(crate) const BATCH_HEADER_LEN: usize = 28;
 /// The sender of the leader's internal commands.
 pub const LEADER_SENDER: NodeBoot = NodeBoot { node: NodeId(0), boot: 0 };
+/// A request whose batch has this number or a higher one is a *query*: a count or a get that the
+/// leader answers without the log, or declines with `Reply::Lost`.
+pub const FIRST_QUERY: u64 = 1 << 63;
 
 /// The size in bytes at which a batch or an entry is complete, except in a delay queue or
 /// a stream.
@@ -342,6 +345,13 @@ impl CommandRequest {
         let (term, repeats_before) = (bytes.try_get_u64_le()?, bytes.try_get_u64_le()?);
         Ok(Self { term, repeats_before, batches: bytes })
     }
+}
+
+/// The sender, number and command of a [query](FIRST_QUERY); `None` for any other request.
+pub fn read_query(batches: &Bytes) -> Option<(NodeBoot, u64, QueueCommand)> {
+    let number = batches.get(16..)?.try_get_u64_le().ok().filter(|it| *it >= FIRST_QUERY)?;
+    let mut batch = read_batches(batches.clone()).ok()?.pop()?;
+    Some((batch.sender, number, batch.next_command()?))
 }
 
 /// Validates a node's batches before they are proposed, because broken framing would invalidate the

@@ -290,6 +290,11 @@ impl ReplicaHost for TestClusterHandle {
         self.host.propose(queue.into(), entry).is_ok()
     }
 
+    fn confirm_leadership(&self, queue: QueueId, term: u64) -> BoxedFuture<bool> {
+        let host = self.host.clone();
+        Box::pin(async move { host.confirm_leadership(queue.into(), term).await })
+    }
+
     fn request_leader(&self, _: QueueId) {}
 
     fn announce_leader(&self, queue: QueueId, leader: Leader) {

@@ -840,3 +840,47 @@ fn abandoned_deletion_is_not_held_with_the_publishes() {
     let mut pending = fixture.client.resend_buffer.pending();
     assert!(!pending.any(|pending| matches!(pending.command, QueueCommand::Delete(_))));
 }
+
+/// Registers a count as a query. Returns its reply and its number.
+fn query_count(client: &mut QueueClient) -> (oneshot::Receiver<Reply>, u64) {
+    let (reply_to, reply) = ReplyTo::channel();
+    assert_eq!(client.query_target(&QueueCommand::Count), Some(LEADER));
+    let request = client.query(NOW, QueueCommand::Count, Waiter::Reply(reply_to));
+    let request = command::CommandRequest::decode(request).unwrap();
+    (reply, command::read_query(&request.batches).unwrap().1)
+}
+
+#[test]
+fn query_takes_no_number_and_does_not_overtake_a_change() {
+    let mut client = new_client();
+    let (mut reply, number) = query_count(&mut client);
+    let event = QueueEvent::Reply { number, reply: Reply::Stopped };
+    client.on_response(NOW, &mut Outboxes::default(), response(0, vec![event]));
+    assert!(matches!(reply.try_recv(), Ok(Reply::Stopped)));
+    assert!(client.is_unused() && client.deadline().is_none());
+    client.submit(NOW, QueueCommand::Touch, Waiter::None);
+    assert_eq!(client.query_target(&QueueCommand::Count), None);
+}
+
+#[test]
+fn unanswered_query_becomes_a_numbered_command() {
+    fn answer(client: &mut QueueClient, number: u64, reply: Reply) {
+        let events = vec![QueueEvent::Reply { number, reply }];
+        client.on_response(NOW, &mut Outboxes::default(), response(0, events));
+    }
+    let causes: [fn(&mut QueueClient, u64); 4] = [
+        |client, number| answer(client, number, Reply::Lost),
+        |client, _| client.switch_leader(NOW, Some(NEXT_LEADER)),
+        |client, _| client.tick(NOW + RESEND_TIMEOUT),
+        |client, _| client.submit(NOW, QueueCommand::Purge, Waiter::None),
+    ];
+    for cause in causes {
+        let mut client = new_client();
+        let (mut reply, number) = query_count(&mut client);
+        cause(&mut client, number);
+        let pending: Vec<_> = client.resend_buffer.pending().map(|it| &it.command).collect();
+        assert!(matches!(pending[..], [QueueCommand::Hello, QueueCommand::Count, ..]));
+        answer(&mut client, number, Reply::Stopped);
+        assert!(reply.try_recv().is_err(), "a late answer is ignored");
+    }
+}
