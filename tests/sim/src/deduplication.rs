@@ -10,7 +10,7 @@ use std::time::Duration;
 use amq_protocol::protocol::BasicProperties;
 use amq_protocol::types::{AMQPValue, FieldTable};
 use anyhow::{Result, ensure};
-use futures_util::future::{join, join_all};
+use futures_util::future::{join_all, join3};
 use journal::sim::SimRng;
 use serde_json::json;
 use tokio::time::sleep;
@@ -19,6 +19,7 @@ use crate::client::amqp::Client;
 use crate::client::http;
 use crate::operator::{Operator, QueueKind, eventually};
 use crate::oracle::MessageId;
+use crate::polling::PollingFlow;
 use crate::trace;
 use crate::workload::repeat;
 
@@ -43,6 +44,8 @@ pub(crate) struct DeduplicationFlow<'a> {
     /// The keys to send until they are acked. The publishers share them, so copies of a key also
     /// race through different nodes.
     unconfirmed: RefCell<BTreeSet<u64>>,
+    /// Uses a queue of its own, in the same runs.
+    polling: PollingFlow<'a>,
     pub(crate) is_publishing: Cell<bool>,
 }
 
@@ -58,6 +61,7 @@ impl<'a> DeduplicationFlow<'a> {
             rng,
             keys: RefCell::default(),
             unconfirmed: RefCell::default(),
+            polling: PollingFlow::declare(operator).await,
             is_publishing: Cell::new(true),
         })
     }
@@ -69,7 +73,7 @@ impl<'a> DeduplicationFlow<'a> {
             repeat(self.operator, &self.is_publishing, async |node| self.publish(node).await)
         });
         let consumer = repeat(self.operator, &is_consuming, async |node| self.consume(node).await);
-        join(join_all(publishers), consumer).await;
+        join3(join_all(publishers), consumer, self.polling.run(&self.is_publishing)).await;
     }
 
     fn random_below(&self, limit: u64) -> u64 {

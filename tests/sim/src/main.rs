@@ -33,6 +33,7 @@ mod network;
 mod operator;
 mod oracle;
 mod plan;
+mod polling;
 mod scenario;
 mod shovel;
 mod stomp;

@@ -120,6 +120,28 @@ impl Client {
         self.call(method!(Queue, queue::Declare, queue: name.into(), exclusive: true)).await
     }
 
+    /// Declares a queue passively, and returns the number of its ready messages.
+    pub(crate) async fn count(&mut self, name: &str) -> Result<u32> {
+        self.send(method!(Queue, queue::Declare, queue: name.into(), passive: true)).await?;
+        match self.receive().await? {
+            AMQPClass::Queue(queue::AMQPMethod::DeclareOk(ok)) => Ok(ok.message_count),
+            other => panic!("expected queue.declare-ok, got {other:?}"),
+        }
+    }
+
+    /// Removes a message whose body fits into one frame. Returns `false` if the queue is empty.
+    pub(crate) async fn take(&mut self, name: &str) -> Result<bool> {
+        self.send(method!(Basic, basic::Get, queue: name.into(), no_ack: true)).await?;
+        let is_found =
+            matches!(self.receive().await?, AMQPClass::Basic(basic::AMQPMethod::GetOk(_)));
+        if is_found {
+            // The header and the body.
+            self.read().await?;
+            self.read().await?;
+        }
+        Ok(is_found)
+    }
+
     pub(crate) async fn bind(&mut self, name: &str, exchange: &str) -> Result<()> {
         self.call(method!(Queue, queue::Bind, queue: name.into(), exchange: exchange.into())).await
     }
