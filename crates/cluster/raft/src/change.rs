@@ -69,9 +69,11 @@ impl Host {
     pub async fn change(&self, id: GroupId, change: MembershipChange) -> Result<(), GroupError> {
         let group = self.group(id)?;
         let instance = group.wake_as_leader(QUORUM_TIMEOUT).await?;
-        // A newly bootstrapped group must commit its initial membership first.
+        // openraft refuses changes until the initial membership and the no-op entry are committed.
+        let no_op = instance.is_resumed.then_some(instance.first_index + 1);
         let is_initialized = |metrics: &openraft::RaftMetrics<Types>| {
-            metrics.committed_membership_config.log_id().is_some()
+            (metrics.committed_membership_config.log_id().is_some()
+                && metrics.local_committed.map(|id| id.index) >= no_op)
                 || metrics.current_leader != Some(metrics.id)
                 || metrics.running_state.is_err()
         };

@@ -30,6 +30,9 @@ impl Members {
         if self.nodes.len() > MAX_NODES {
             return Err(DecodeError("too many nodes"));
         }
+        if self.configs.iter().any(BTreeSet::is_empty) {
+            return Err(DecodeError("a set of voters is empty"));
+        }
         let nodes: BTreeMap<u64, ()> = self.nodes.into_iter().map(|node| (node, ())).collect();
         Membership::new(self.configs, nodes).map_err(|_| DecodeError("a voter is not a member"))
     }

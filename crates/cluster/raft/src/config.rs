@@ -43,9 +43,7 @@ fn base_config() -> Config {
         cluster_name: "leveret".into(),
         max_payload_entries: MAX_BATCH_ENTRIES,
         max_append_entries: Some(MAX_BATCH_ENTRIES),
-        // Replication runs ahead of the local disk, so a restarted leader may have lost entries
-        // that its followers hold. Resuming its term would reuse their log IDs for different
-        // entries.
+        // A former leader would campaign whenever its instance starts, and disturb its successor.
         enable_leader_restore: Some(false),
         // A node that knows of a loss does not start its replicas. If a loss went unnoticed, send
         // the entries again instead of counting the follower as up to date forever.
@@ -54,8 +52,6 @@ fn base_config() -> Config {
         // The host triggers purges itself so that it can limit the log by size.
         max_in_snapshot_log_to_keep: u64::MAX,
         install_snapshot_timeout: 600_000,
-        // Keep openraft's statistics ring buffers small; they are unused.
-        log_stage_capacity: Some(8),
         ..Config::default()
     }
 }
@@ -66,20 +62,6 @@ fn build(config: Config) -> Arc<Config> {
 
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).expect("the duration fits in u64 milliseconds")
-}
-
-static RESUMED_LEADER: LazyLock<Arc<Config>> =
-    LazyLock::new(|| build(Config { enable_leader_restore: Some(true), ..(**SUPERVISED).clone() }));
-
-/// Returns the configuration for a leader waking from hibernation. Resuming the term is safe
-/// because the process is the same and its log was fully synced.
-pub(crate) fn for_resumed_leader(detection: FailureDetection) -> Arc<Config> {
-    match detection {
-        FailureDetection::Supervised => Arc::clone(&RESUMED_LEADER),
-        FailureDetection::Heartbeats => {
-            build(Config { enable_leader_restore: Some(true), ..(**HEARTBEATS).clone() })
-        }
-    }
 }
 
 pub(crate) fn for_detection(detection: FailureDetection) -> Arc<Config> {

@@ -11,7 +11,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use model::id::NodeId;
-use openraft::raft::AppendEntriesResponse;
 
 use crate::group::GroupId;
 use crate::host::{Group, GroupError, Host};
@@ -74,8 +73,10 @@ impl Group {
         };
         let response = self.wake().await?.raft.append_entries(request).await;
         match response.map_err(|error| refused(error.to_string()))? {
-            AppendEntriesResponse::Success => self.campaign(0).await,
-            other => Err(refused(format!("the log changed during the forced shrink: {other:?}"))),
+            Ok(_) => self.campaign(0).await,
+            Err(error) => {
+                Err(refused(format!("the log changed during the forced shrink: {error}")))
+            }
         }
     }
 }

@@ -92,7 +92,9 @@ pub(crate) struct RaftInstance {
     /// Distinguishes successive instances of a group.
     pub(crate) id: u64,
     /// The index of the last entry when the instance started.
-    first_index: u64,
+    pub(crate) first_index: u64,
+    /// Whether it started as the leader, with a no-op entry after `first_index`.
+    pub(crate) is_resumed: bool,
     /// Time of the last use, as returned by [`Group::now_millis`].
     last_used: AtomicU64,
     /// Closes when openraft drops the state machine adapter.

@@ -779,7 +779,7 @@ impl HostShared {
                         entries: Vec::new(),
                         leader_commit: None,
                     };
-                    instance.raft.append_entries(heartbeat).await.ok()?;
+                    drop(instance.raft.append_entries(heartbeat).await.ok()?);
                 }
                 instance.raft.handle_transfer_leader(request).await.ok()?.ok()?;
                 Some(Bytes::new())
@@ -814,7 +814,7 @@ impl HostShared {
                 // The supervisor must follow up in case the candidate loses.
                 self.wakeup.check_group(group.id);
                 // Bypass openraft's lease; the vote guard replaces it.
-                request.leadership_transfer = true;
+                request.leadership_transfer_from = guard.vote;
                 group.wake().await.ok()?.raft.vote(request).await.ok()
             }
             // A connected leader may have stopped sending heartbeats, so openraft's lease decides.
@@ -901,13 +901,17 @@ impl Group {
     /// Advances to `term` by voting for a nonexistent node, which ends any earlier leadership or
     /// vote. This is safe because no candidate ever counts the vote.
     pub(crate) async fn advance_term(self: &Arc<Self>, term: u64) -> Result<(), GroupError> {
+        let instance = self.wake().await?;
         let request = VoteRequest {
             vote: vote(term, u64::MAX, false),
             // Greater than any local log ID, even with concurrent appends.
             last_log_id: Some(log_id(term, u64::MAX)),
-            leadership_transfer: true,
+            // Bypass openraft's lease.
+            leadership_transfer_from: self.log.vote(),
         };
-        let result = self.wake().await?.raft.vote(request).await;
+        let result = instance.raft.vote(request).await;
+        // A former leader's heartbeat must not wait for a member to return.
+        instance.sessions.interrupt_disconnected();
         result.map(drop).map_err(GroupError::refused)
     }
 

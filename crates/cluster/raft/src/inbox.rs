@@ -205,7 +205,7 @@ async fn serve(
             if is_rejected {
                 break;
             }
-        } else if !origin.respond(seq, result) || is_rejected {
+        } else if !origin.respond(seq, result.map_err(Into::into)) || is_rejected {
             return;
         }
         seq += 1;

@@ -13,6 +13,9 @@ use crate::host::{Group, GroupError, Host, HostShared};
 use crate::types::Types;
 
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_mins(5);
+/// How often a purge ends the sessions that block it. The delay doubles each time.
+const PURGE_INTERRUPTS: u32 = 8;
+const FIRST_INTERRUPT_DELAY: Duration = Duration::from_millis(5);
 
 /// An event sent by a group's state machine adapter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -129,9 +132,18 @@ impl Group {
         // After openraft has processed the trigger, end sessions to disconnected members if
         // they block the purge.
         instance.raft.with_raft_state(|_| ()).await.map_err(GroupError::refused)?;
-        if self.log.purged().is_none_or(|purged| purged.index < up_to) {
-            instance.sessions.interrupt_disconnected();
-        }
+        let log = Arc::clone(&self.log);
+        drop(Types::spawn(async move {
+            // openraft releases the entries between two sessions, and may open the next one before
+            // it has seen the end of the previous one.
+            for attempt in 0..PURGE_INTERRUPTS {
+                if log.purged().is_some_and(|purged| purged.index >= up_to) {
+                    break;
+                }
+                instance.sessions.interrupt_disconnected();
+                Types::sleep(FIRST_INTERRUPT_DELAY * (1 << attempt)).await;
+            }
+        }));
         Ok(())
     }
 }

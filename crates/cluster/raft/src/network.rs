@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, Stream};
+use futures_util::{StreamExt, TryStreamExt};
 use model::codec;
 use model::id::NodeId;
 use openraft::async_runtime::Select2;
@@ -15,8 +16,9 @@ use openraft::network::{
     Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption,
     RaftNetworkFactory,
 };
-use openraft::raft::{SnapshotResponse, TransferLeaderResponse};
+use openraft::raft::{AppendResult, SnapshotResponse, TransferLeaderResponse};
 use openraft::type_config::TypeConfigExt;
+use tokio::sync::watch;
 
 use crate::api::{RequestError, Transport};
 use crate::group::GroupAddress;
@@ -27,16 +29,17 @@ use crate::snapshot::SnapshotPayload;
 use crate::snapshot_transfer::SnapshotSender;
 use crate::state_machine_handle::StateMachineHandle;
 use crate::types::{
-    AppendRequest, AppendResult, Snapshot, TransferRequest, Types, Vote, VoteRequest, VoteResponse,
+    AppendRequest, Snapshot, TransferRequest, Types, Vote, VoteRequest, VoteResponse,
 };
 
 /// Creates the clients of one group.
-#[derive(Clone)]
 pub(crate) struct NetworkFactory {
     pub(crate) address: GroupAddress,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) links: Arc<Links>,
     pub(crate) sessions: Arc<AppendSessions>,
+    /// Dropped when the openraft instance stops.
+    pub(crate) running: watch::Sender<()>,
     /// See [`Route::delays_commits`].
     pub(crate) delays_commits: bool,
     pub(crate) state_machine: Arc<StateMachineHandle>,
@@ -46,6 +49,7 @@ pub(crate) struct NetworkFactory {
 /// Sends one group's RPCs to one member.
 pub(crate) struct PeerClient {
     route: Route,
+    running: watch::Receiver<()>,
     state_machine: Arc<StateMachineHandle>,
     snapshot_sender: SnapshotSender,
 }
@@ -64,6 +68,7 @@ impl RaftNetworkFactory<Types> for NetworkFactory {
         };
         PeerClient {
             route,
+            running: self.running.subscribe(),
             state_machine: Arc::clone(&self.state_machine),
             snapshot_sender: self.snapshot_sender.clone(),
         }
@@ -86,7 +91,7 @@ fn network_error(error: &(impl Error + 'static)) -> RPCError<Types> {
 }
 
 type RpcResult<T> = Result<T, RPCError<Types>>;
-type ResponseStream<'s> = BoxStream<'s, RpcResult<AppendResult>>;
+type ResponseStream<'s> = BoxStream<'s, RpcResult<AppendResult<Types>>>;
 
 impl NetStreamAppend<Types> for PeerClient {
     fn stream_append<'s, S>(
@@ -97,7 +102,11 @@ impl NetStreamAppend<Types> for PeerClient {
     where
         S: Stream<Item = AppendRequest> + Send + Unpin + 'static,
     {
-        let session: ResponseStream<'s> = Box::pin(AppendSession::new(self.route.clone(), input));
+        // openraft polls a session to its end even after it has stopped, and a session would wait
+        // for as long as its follower is down.
+        let stopped = self.running.changed();
+        let session = AppendSession::new(self.route.clone(), input).take_until(stopped);
+        let session: ResponseStream<'s> = Box::pin(session.map_ok(|it| it.map_err(Into::into)));
         Box::pin(std::future::ready(Ok(session)))
     }
 }

@@ -39,7 +39,7 @@ impl Message {
         let message = codec::decode_shared(bytes)?;
         if let Self::Append { request, .. } = &message {
             for entry in &request.entries {
-                // openraft decodes any membership, but recovery could not read an invalid one.
+                // openraft decodes more memberships than recovery could read.
                 if let Payload::Membership(membership) = &entry.payload {
                     decode_membership(&encode_membership(membership))?;
                 }

@@ -133,7 +133,7 @@ impl StoredLog {
         }
         let local_id = self.host.shared.options.local_id.0;
         Ok(members.is_some_and(|members| {
-            members.voter_ids().chain(members.learner_ids()).all(|id| id == local_id)
+            members.voter_ids().chain(members.non_write_voter_ids()).all(|id| id == local_id)
         }))
     }
 

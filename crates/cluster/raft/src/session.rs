@@ -1,7 +1,7 @@
 //! The leader side of an append session: a pipelined stream of appends to one follower.
 //!
 //! ```text
-//!  Connecting ──connected──▶ Open ──Conflict, HigherVote or end of input──▶ Finished
+//!  Connecting ──connected──▶ Open ──Conflict or HigherVote──▶ Finished
 //!                             │ connection lost, or the follower closed the session
 //!                             ▼
 //!                           Broken ──(re)connected──▶ yields an error, then Finished
@@ -180,8 +180,8 @@ enum State {
 pub(crate) struct AppendSession<S> {
     route: Route,
     id: u64,
-    input: S,
-    input_ended: bool,
+    /// `None` once it has ended or the session is broken.
+    input: Option<S>,
     responses: mpsc::UnboundedReceiver<FollowerResponse>,
     state: State,
     in_flight: VecDeque<InFlightAppend>,
@@ -220,8 +220,7 @@ impl<S> AppendSession<S> {
         Self {
             route,
             id,
-            input,
-            input_ended: false,
+            input: Some(input),
             responses,
             state,
             in_flight: VecDeque::new(),
@@ -308,6 +307,8 @@ impl<S> AppendSession<S> {
 
     /// Abandons the session and its appends in flight.
     fn mark_broken(&mut self) {
+        // openraft waits for a read that is in progress before it purges the log.
+        self.input = None;
         let links = self.route.links.watch(self.route.to);
         let after_generation =
             if links.borrow().up && links.borrow().generation == self.link.generation {
@@ -338,21 +339,18 @@ impl<S: Stream<Item = AppendRequest> + Unpin> AppendSession<S> {
                     None => continue,
                 }
             }
-            if self.input_ended {
-                if self.in_flight.is_empty() {
-                    self.state = State::Finished;
-                    return Poll::Ready(None);
-                }
-                return Poll::Pending;
-            }
+            let Some(input) = &mut self.input else {
+                // The session stays open, so that dropping it notifies the follower.
+                return if self.in_flight.is_empty() { Poll::Ready(None) } else { Poll::Pending };
+            };
             if self.in_flight.len() >= MAX_IN_FLIGHT || self.in_flight_bytes >= MAX_IN_FLIGHT_BYTES
             {
                 return Poll::Pending;
             }
-            match self.budget.scope(|| self.input.poll_next_unpin(context)) {
+            match self.budget.scope(|| input.poll_next_unpin(context)) {
                 Poll::Ready(Some(request)) => self.send_or_delay(request),
                 Poll::Ready(None) => {
-                    self.input_ended = true;
+                    self.input = None;
                     self.send_delayed_commit();
                 }
                 // A full window would stop the polling of a read that holds shared memory.

@@ -128,7 +128,7 @@ impl StateMachineHandle {
     /// Reports a new membership. A leader that is no longer a voter steps down.
     pub(crate) fn on_membership(&self, membership: &Membership) {
         let voters: BTreeSet<NodeId> = membership.voter_ids().map(NodeId).collect();
-        let learners = membership.learner_ids().map(NodeId).collect();
+        let learners = membership.non_write_voter_ids().map(NodeId).collect();
         let mut state = self.state.lock();
         let is_voter = voters.contains(&self.local_id);
         state.call(|machine| machine.on_membership_change(voters.into_iter().collect(), learners));

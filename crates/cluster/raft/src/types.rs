@@ -25,7 +25,9 @@ impl openraft::RaftTypeConfig for Types {
     type Term = u64;
     type LeaderId = impls::leader_id_std::LeaderId<u64, u64>;
     type Vote = impls::Vote<Self::LeaderId>;
-    type Payload = openraft::EntryPayload<ProposalData, u64, ()>;
+    type Membership = Membership;
+    type MembershipEdit = openraft::ChangeMembers<u64, ()>;
+    type Payload = openraft::EntryPayload<ProposalData, Membership>;
     type Entry = openraft::Entry<<Self::LeaderId as RaftLeaderId>::Committed, Self::Payload>;
     type Responder<T: Send + 'static> = Callback<T>;
     type Batch<T: Send + 'static> = impls::InlineBatch<T>;
@@ -87,6 +89,7 @@ pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<Types>;
 pub(crate) type Snapshot = alias::SnapshotOf<Types, crate::snapshot::SnapshotPayload>;
 pub(crate) type FlushCallback = openraft::storage::IOFlushed<Types>;
 pub(crate) type AppendRequest = openraft::raft::AppendEntriesRequest<Types>;
+/// The form that is sent between hosts. It lacks the optional hint of a conflict.
 pub(crate) type AppendResult = openraft::raft::StreamAppendResult<Types>;
 pub(crate) type VoteRequest = openraft::raft::VoteRequest<Types>;
 pub(crate) type VoteResponse = openraft::raft::VoteResponse<Types>;

@@ -68,9 +68,9 @@ impl VoteGuard<'_> {
         if !self.voters.is_empty() && !self.voters.contains(&candidate) {
             return Err(VoteRejection::NotVoter);
         }
-        // openraft sets this flag only for elections caused by a leadership transfer.
+        // openraft sets this field only for elections caused by a leadership transfer.
         let next_term = self.vote.map_or(1, |vote| vote.leader_id.term + 1);
-        if request.leadership_transfer && request.vote.leader_id.term == next_term {
+        if request.leadership_transfer_from.is_some() && request.vote.leader_id.term == next_term {
             return Ok(());
         }
         if self.is_leader {
@@ -117,7 +117,7 @@ mod tests {
         VoteRequest {
             vote: vote(6, CANDIDATE.0, false),
             last_log_id: None,
-            leadership_transfer: false,
+            leadership_transfer_from: None,
         }
     }
 
@@ -139,7 +139,7 @@ mod tests {
     fn transfer_is_accepted_only_for_next_term() {
         let up = |node| [LEADER, CANDIDATE].contains(&node).then_some(7);
         let mut request = vote_request();
-        request.leadership_transfer = true;
+        request.leadership_transfer_from = follower().vote;
         assert_eq!(follower().check_request(CANDIDATE, &request, up), Ok(()));
         request.vote = vote(7, CANDIDATE.0, false);
         assert_eq!(

@@ -108,6 +108,10 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+        // A resumed leader saves its vote again, which must not cost a sync.
+        if self.0.vote() == Some(*vote) {
+            return Ok(());
+        }
         self.0.save_vote(*vote).await
     }
 

@@ -26,9 +26,8 @@ impl HibernationPolicy {
     pub const NEVER: Self = Self { idle_timeout: None, max_awake: usize::MAX, max_bytes: u64::MAX };
 }
 
-/// Estimates the memory of an openraft instance that has appended `entries`. It allocates ring
-/// buffers of a fixed size, whose pages become resident as it goes round. They are resident at
-/// once if the allocator reuses the pages of large entries for them.
+/// Estimates the memory of an openraft instance that has appended `entries`. The estimate is
+/// cautious: it was measured with a version whose buffers had a fixed size.
 pub(crate) fn instance_bytes(entries: u64, last_entry_bytes: u64) -> u64 {
     (120 << 10) + entries.saturating_mul(1280).max(last_entry_bytes).min(1 << 20)
 }

@@ -12,9 +12,10 @@ use model::id::NodeId;
 use openraft::raft::ClientWriteResult;
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 
 use super::{MembershipSummary, Phase, ProposalGate, RaftInstance, Transition};
+use crate::config;
 use crate::group_log::storage::LogStore;
 use crate::hibernation::policy::{Activity, WAKE_PERMIT_TIMEOUT};
 use crate::host::{FailureDetection, Group, GroupError, HostShared, NotLeader};
@@ -24,8 +25,9 @@ use crate::rpc::Message;
 use crate::session::{AppendSessions, HibernatingLeader};
 use crate::snapshot_transfer::SnapshotSender;
 use crate::state_machine_adapter::StateMachineAdapter;
-use crate::types::{Callback, LogId, ProposalData, Types, is_joint, vote};
-use crate::{bootstrap, config};
+use crate::types::{
+    Callback, LogId, ProposalData, Types, Vote, VoteRequest, is_joint, log_id, vote,
+};
 
 static NEXT_INSTANCE_ID: AtomicU64 = AtomicU64::new(1);
 
@@ -37,6 +39,21 @@ impl Transition {
             let _ignored = waiter.send(());
         }
     }
+}
+
+/// Runs a new instance as the leader that `vote`, the stored vote, has elected.
+///
+/// openraft starts every instance as a follower, because a restarted leader may have lost entries
+/// that its followers hold. It leads again once it receives its own committed vote, and then appends
+/// a no-op entry. That is safe only if the log holds every entry of the term; see ADR 0040.
+async fn run_as_leader(raft: &Raft, vote: Vote) -> Result<(), String> {
+    // A sole voter would otherwise campaign at once.
+    raft.runtime_config().elect(false);
+    raft.run();
+    let request = VoteRequest::new(vote, Some(log_id(vote.leader_id.term, u64::MAX)));
+    let response = raft.vote(request).await.map_err(|error| error.to_string())?;
+    raft.runtime_config().elect(raft.config().enable_elect);
+    response.vote_granted.then_some(()).ok_or_else(|| format!("failed to resume {vote}"))
 }
 
 /// Waits until openraft accepts leader operations in `term`, moves to a later term, or stops.
@@ -128,7 +145,7 @@ impl Group {
                     && vote.leader_id.voted_for == shared.options.local_id.0
             })
         });
-        let result = self.start_instance(&shared, resumed_term.is_some()).await;
+        let result = self.start_instance(&shared, resumed_term).await;
         if self.detection == FailureDetection::Supervised
             && shared.options.hibernation.idle_timeout.is_some()
         {
@@ -143,12 +160,7 @@ impl Group {
                 if !transition.leader_hibernated {
                     instance.touch(self.now_millis());
                 }
-                let mut proposals = std::mem::take(&mut transition.proposals);
-                if bootstrap::is_initial_log(self.log.last()) {
-                    // A bootstrapped leader has not written the usual no-op entry, and openraft
-                    // rejects membership changes until an entry of the current term is committed.
-                    proposals.insert(0, Bytes::new());
-                }
+                let proposals = std::mem::take(&mut transition.proposals);
                 let gate = resumed_term.map(|_| ProposalGate { proposals });
                 if let Some(term) = resumed_term {
                     let (group, instance) = (Arc::clone(&self), Arc::clone(&instance));
@@ -182,7 +194,7 @@ impl Group {
     async fn start_instance(
         &self,
         shared: &Arc<HostShared>,
-        resume_leadership: bool,
+        resumed_term: Option<u64>,
     ) -> Result<RaftInstance, String> {
         let (log, state_machine) = (Arc::clone(&self.log), Arc::clone(&self.state_machine));
         let sessions = Arc::new(AppendSessions::default());
@@ -194,6 +206,7 @@ impl Group {
             transport: Arc::clone(&transport),
             links: Arc::clone(&shared.links),
             sessions: Arc::clone(&sessions),
+            running: watch::Sender::default(),
             // Only the metadata group has heartbeats, and every node reads its own replica of it.
             delays_commits: self.detection == FailureDetection::Supervised,
             state_machine: Arc::clone(&state_machine),
@@ -211,25 +224,26 @@ impl Group {
         let adapter =
             StateMachineAdapter::new(id, instance_id, log, state_machine, applied, events, alive);
         let store = LogStore(Arc::clone(&self.log));
-        let config = if resume_leadership {
-            config::for_resumed_leader(self.detection)
-        } else {
-            config::for_detection(self.detection)
-        };
+        let config = config::for_detection(self.detection);
         let local_id = shared.options.local_id.0;
-        let raft = Raft::new(local_id, config, network, store, adapter).await;
+        let first_index = self.log.last().map_or(0, |id| id.index);
+        let raft = Raft::build(local_id, config, network, store, adapter).await;
         let raft = raft.map_err(|error| error.to_string())?;
+        match resumed_term {
+            Some(term) => run_as_leader(&raft, vote(term, local_id, true)).await?,
+            None => raft.run(),
+        }
         // After one round trip through the Raft core, the metrics contain the membership.
         let ready = raft.with_raft_state(|_| ()).await;
         ready.map_err(|error| error.to_string())?;
         let adapter_dropped = Mutex::new(Some(adapter_dropped));
         let last_used = AtomicU64::new(0);
-        let first_index = self.log.last().map_or(0, |id| id.index);
         Ok(RaftInstance {
             raft,
             sessions,
             id: instance_id,
             first_index,
+            is_resumed: resumed_term.is_some(),
             last_used,
             adapter_dropped,
         })

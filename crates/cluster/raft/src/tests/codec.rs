@@ -115,9 +115,11 @@ fn messages_match_golden() {
 }
 
 #[test]
-fn append_with_a_voter_that_is_no_member_is_rejected() {
-    let voters_and_nodes = (vec![vec![1_u64]], Vec::<u64>::new());
-    let payload = Payload::Membership(codec::decode(&codec::encode(&voters_and_nodes)).unwrap());
+fn append_with_an_invalid_membership_is_rejected() {
+    let voter_that_is_no_member = (vec![vec![1_u64]], Vec::<u64>::new());
+    assert!(codec::decode::<Membership>(&codec::encode(&voter_that_is_no_member)).is_err());
+    let too_large = Membership::from((0..2000).collect::<BTreeSet<u64>>());
+    let payload = Payload::Membership(too_large);
     let entries = vec![Entry { log_id: log_id(1, 1), payload }];
     let request =
         AppendRequest { vote: vote(1, 2, true), prev_log_id: None, entries, leader_commit: None };
@@ -133,8 +135,11 @@ fn placeholder_is_never_encoded() {
 
 #[test]
 fn requests_match_golden() {
-    let vote_request =
-        VoteRequest { vote: vote(1, 2, false), last_log_id: None, leadership_transfer: true };
+    let vote_request = VoteRequest {
+        vote: vote(1, 2, false),
+        last_log_id: None,
+        leadership_transfer_from: Some(vote(3, 4, true)),
+    };
     let transfer = TransferRequest::new(vote(3, 4, true), 5, Some(log_id(6, 7)));
     let meta = SnapshotMeta {
         last_log_id: Some(log_id(4, 9)),

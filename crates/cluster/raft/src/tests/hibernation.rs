@@ -1,6 +1,7 @@
 //! Hibernation of idle groups, which must be transparent to callers.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -48,6 +49,20 @@ async fn proposal_wakes_group_without_election() {
     let roles = cluster.recorded(leader).roles;
     let leader_count = roles.iter().filter(|role| matches!(role, Role::Leader { .. })).count();
     assert_eq!(leader_count, 1, "{roles:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn hibernation_ends_the_sessions_to_a_member_that_is_down() {
+    let (mut cluster, leader) = hibernating_cluster().await;
+    cluster.kill(node(3)).await;
+    cluster.propose(leader, "two");
+    let instance = cluster.host(leader).group(GROUP).unwrap().wake().await.unwrap();
+    let sessions = Arc::downgrade(&instance.sessions);
+    drop(instance);
+    cluster.wait_for_entries(&[leader, node(2)], 2).await;
+    cluster.wait_for_hibernation(&[leader, node(2)]).await;
+    tokio::time::sleep(IDLE_TIMEOUT).await;
+    assert_eq!(sessions.strong_count(), 0);
 }
 
 #[tokio::test(start_paused = true)]
