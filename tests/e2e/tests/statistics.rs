@@ -166,7 +166,10 @@ fn messages_are_counted_once_for_every_queue_type(cluster: &Cluster) {
         cluster.api(0).put("queues/quorum/%2F/quorum/leader", &json!({ "node": "leveret@n2" }));
     assert!(moved.status < 300, "{}", moved.text());
     until("the leader has moved", || cluster.queue_info(0, "quorum")["leader"] == "leveret@n2");
-    await_fields("the new leader", &expected_stats(1), || {
+    // Empty gets are not in the log, so only their leader has counted them.
+    let mut replicated = expected_stats(1);
+    replicated["get_empty"] = 0.into();
+    await_fields("the new leader", &replicated, || {
         cluster.queue_info(0, "quorum")["message_stats"].take()
     });
     let listed = cluster.api(0).get_json("queues?disable_stats=true&page=1&name=quorum");

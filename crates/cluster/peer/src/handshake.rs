@@ -43,7 +43,7 @@ const MAGIC: [u8; 8] = *b"LEVRPEER";
 ///
 /// A newer peer is accepted, and refuses the connection itself. `Hello` is sent before the peer's
 /// version is known, so its layout must never change.
-pub(crate) const VERSION: u16 = 34;
+pub(crate) const VERSION: u16 = 35;
 const PREAMBLE_LEN: usize = MAGIC.len() + 2;
 const NONCE_LEN: usize = 32;
 

@@ -85,7 +85,7 @@ async fn aborted_connection_writes_nothing_to_queues_that_it_did_not_use() {
         assert!(owner.get("q").await.is_none());
         fewest_entries = fewest_entries.min(last_index() - before);
     }
-    assert_eq!(fewest_entries, 1, "only the get is logged");
+    assert_eq!(fewest_entries, 0, "the get waits for earlier commands, and is not logged");
 }
 
 #[tokio::test]

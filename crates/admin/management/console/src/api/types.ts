@@ -1448,6 +1448,7 @@ export interface ShrinkRequest {
 }
 
 export interface SkipReasons {
+  access_refused: number;
   not_dead_lettered: number;
   not_found: number;
   not_ready: number;
