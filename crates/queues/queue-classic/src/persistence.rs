@@ -308,8 +308,9 @@ impl ClassicQueue {
         let seq = entry.seq;
         self.persistence.last_seq = seq.0;
         let durable = enqueue.persistent && self.spec.durable;
-        let (held, consumers) =
-            (self.bodies.usage().memory_only, self.state_machine.consumer_count());
+        // Otherwise one large message in an idle queue could use up the budget of the shard.
+        let held = self.bodies.usage().memory_only + u64::from(entry.bytes);
+        let consumers = self.state_machine.consumer_count();
         if !durable && !self.is_moving() && !cx.should_spill(held, consumers > 0) {
             return false;
         }

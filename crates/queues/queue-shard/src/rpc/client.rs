@@ -861,8 +861,8 @@ impl QueueClient {
         self.expired_until = cutoff;
         // These are never sent again, so waiting would not help them.
         let deleted = self.after_deletion.len();
-        let unnumbered = self.after_deletion.iter_mut().chain(&mut self.parked);
-        let pending = unnumbered.chain(self.resend_buffer.pending_mut()).enumerate();
+        let older = self.after_deletion.iter_mut().chain(self.resend_buffer.pending_mut());
+        let pending = older.chain(&mut self.parked).enumerate();
         for (index, pending) in pending.filter(|(_, pending)| pending.is_publish()) {
             if pending.submitted_at.max(self.disk_full_at) >= cutoff {
                 break;
@@ -888,8 +888,8 @@ impl QueueClient {
 
     /// When the timeout of the oldest pending publish started.
     pub(crate) fn oldest_publish(&self) -> Option<Timestamp> {
-        let unnumbered = self.after_deletion.iter().chain(&self.parked);
-        let oldest = unnumbered.chain(self.resend_buffer.pending()).find(|it| it.is_publish())?;
+        let older = self.after_deletion.iter().chain(self.resend_buffer.pending());
+        let oldest = older.chain(&self.parked).find(|it| it.is_publish())?;
         let since = oldest.submitted_at.max(self.disk_full_at);
         let next_check = self.expired_until + ABANDONED_CHECK_INTERVAL;
         Some(if oldest.outwaits(&self.destination) { since.max(next_check) } else { since })
