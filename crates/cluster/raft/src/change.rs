@@ -7,15 +7,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use model::id::NodeId;
+use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::raft::linearizable_read::LinearizerOption;
 use openraft::type_config::TypeConfigExt;
-use openraft::{ChangeMembers, ReadPolicy};
+use openraft::{ChangeMembers, Precondition, ReadPolicy};
 
 use crate::api::Role;
 use crate::group::GroupId;
 use crate::host::{Group, GroupError, Host, HostShared};
-use crate::types::{Payload, Types, is_joint};
+use crate::types::{Membership, Payload, Types, is_joint};
 
 /// Time allowed for a new leader to emerge after a transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -33,6 +34,31 @@ pub enum MembershipChange {
     Demote(NodeId),
     /// Removes a voter or learner.
     Remove(NodeId),
+}
+
+/// Returns the joint membership and the final one of a change to the vote of `node`.
+///
+/// openraft would skip the joint one. The vote guard, the read lease and the removal of replicas all
+/// rely on a change being committed by a majority of the old voters too.
+fn voter_change(
+    current: &Membership,
+    change: MembershipChange,
+    node: NodeId,
+) -> Result<[Membership; 2], GroupError> {
+    let old = current.get_joint_config().last().cloned().unwrap_or_default();
+    let mut new = old.clone();
+    if change == MembershipChange::Promote(node) {
+        new.insert(node.0);
+    } else {
+        new.remove(&node.0);
+    }
+    let mut nodes: BTreeSet<u64> = current.nodes().map(|(id, ())| *id).collect();
+    let joint = Membership::new(vec![old, new.clone()], nodes.clone());
+    if change == MembershipChange::Remove(node) {
+        nodes.remove(&node.0);
+    }
+    let target = Membership::new(vec![new], nodes);
+    Ok([joint.map_err(GroupError::refused)?, target.map_err(GroupError::refused)?])
 }
 
 /// Transfers leadership to `to`. On timeout, moves to a later term to force an election.
@@ -87,23 +113,25 @@ impl Host {
             }
             GroupError::refused(error)
         };
-        let change_members = async |changes| {
-            let _in_progress = group.changes.read().await;
-            let keeps_learner = matches!(change, MembershipChange::Demote(_));
-            instance.raft.change_membership(changes, keeps_learner).await
-        };
+        let raft = &instance.raft;
         let changed = match change {
-            MembershipChange::AddLearner(node) => {
-                instance.raft.add_learner(node.0, (), false).await
-            }
-            MembershipChange::Promote(node) => {
-                change_members(ChangeMembers::AddVoterIds(BTreeSet::from([node.0]))).await
-            }
+            MembershipChange::AddLearner(node) => raft.add_learner(node.0, (), false).await,
             MembershipChange::Remove(node) if !group.voters().contains(&node) => {
-                change_members(ChangeMembers::RemoveNodes(BTreeSet::from([node.0]))).await
+                let _in_progress = group.changes.read().await;
+                raft.change_membership(ChangeMembers::RemoveNodes([node.0].into()), false).await
             }
-            MembershipChange::Demote(node) | MembershipChange::Remove(node) => {
-                change_members(ChangeMembers::RemoveVoters(BTreeSet::from([node.0]))).await
+            MembershipChange::Promote(node)
+            | MembershipChange::Demote(node)
+            | MembershipChange::Remove(node) => {
+                let _in_progress = group.changes.read().await;
+                let current = Arc::clone(&raft.metrics().borrow_watched().membership_config);
+                let [joint, target] = voter_change(current.membership(), change, node)?;
+                let append = |membership, last_membership_log_id| {
+                    let unchanged = Precondition::LastMembershipLogId { last_membership_log_id };
+                    raft.append_membership(membership, Payload::Blank, [unchanged])
+                };
+                let entered = append(joint, *current.log_id()).await;
+                append(target, Some(entered.map_err(|error| to_error(&error))?.log_id)).await
             }
         };
         let committed = Some(changed.map_err(|error| to_error(&error))?.log_id);

@@ -418,6 +418,21 @@ async fn interrupted_voter_change_is_completed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn promotion_needs_a_majority_of_the_old_voters() {
+    let mut cluster = Cluster::new(3);
+    let leader = cluster.create_group().await;
+    let mut others = cluster.ids();
+    others.retain(|id| *id != leader);
+    cluster.host(leader).change(GROUP, MembershipChange::Demote(others[0])).await.unwrap();
+    cluster.nodes[&others[1]].log.set_stalled(true);
+    let promotion = cluster.host(leader).change(GROUP, MembershipChange::Promote(others[0]));
+    let mut promotion = std::pin::pin!(promotion);
+    assert!(tokio::time::timeout(Duration::from_secs(1), &mut promotion).await.is_err());
+    cluster.nodes[&others[1]].log.set_stalled(false);
+    promotion.await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn new_leader_commits_although_it_cannot_read_entries_that_the_followers_have() {
     let mut cluster = Cluster::new(3);
     let leader = cluster.create_group().await;
