@@ -13,6 +13,7 @@ mod shortage;
 mod shovels;
 mod statistics;
 mod storage_limit;
+mod wills;
 
 use std::sync::Arc;
 use std::time::Duration;
