@@ -11,6 +11,7 @@ use metadata::arguments;
 use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers};
 use metadata::objects::Name;
 use metadata::objects::binding::{Binding, Destination};
+use metadata::objects::client_claim::ClientClaim;
 use metadata::objects::queue::{Location, Queue};
 use metadata::outcome::Outcome;
 use model::id::NodeId;
@@ -59,7 +60,16 @@ impl Gateway {
     /// Applies a metadata command. The caller may reply at once: replies are withheld until the
     /// change is durable. It is refused if the connection has lost its MQTT client ID.
     pub(super) async fn change_metadata(&mut self, command: Command) -> Result<Outcome, Error> {
-        let (store, fence) = (&self.cx.metadata_store, self.claim().cloned());
+        self.change_fenced(command, self.claim().cloned()).await
+    }
+
+    /// Like [`Self::change_metadata`], but fails with 320 unless `fence` holds its client ID.
+    pub(super) async fn change_fenced(
+        &mut self,
+        command: Command,
+        fence: Option<ClientClaim>,
+    ) -> Result<Outcome, Error> {
+        let store = &self.cx.metadata_store;
         let result = store.submit_unsynced(command, fence, self.wait_for_majority_timeout()).await;
         // An exclusive queue may yet be created, and must then be deleted.
         let is_unknown = result.as_ref().is_err_and(|it| it.kind == RefusalKind::Unavailable);

@@ -30,7 +30,7 @@ use metadata::access::{Access, Right};
 use metadata::arguments;
 use metadata::command::Command;
 use metadata::objects::binding::{Binding, Destination};
-use metadata::objects::client_claim::{ClientClaim, StoredWill};
+use metadata::objects::client_claim::ClientClaim;
 use metadata::objects::queue::Queue;
 use metadata::routes::targets::Target;
 use metadata::state::State;
@@ -154,9 +154,19 @@ impl Gateway {
             will: None,
         };
         let stored_will = will.as_ref().map(|will| wills::store(will, principal, expiry, true));
-        let held = HeldClientId::new(Arc::clone(&self.cx), claim.clone(), Arc::clone(&self.record));
-        let claim = ClientClaim { will: stored_will, ..claim };
-        let outcome = self.change_metadata(Command::ClaimClientId(claim)).await?;
+        let mut held = HeldClientId::new(&self.cx, claim.clone(), Arc::clone(&self.record));
+        let new = ClientClaim { will: stored_will, ..claim.clone() };
+        // If the outcome stays unknown, dropping `held` puts back the will of `old`. The fence
+        // ensures that this will was not cancelled or published in the meantime.
+        let outcome = loop {
+            let old = self.cx.router.state().client_claim(&claim.vhost, &client_id).cloned();
+            held.claim = old.as_ref().map_or_else(|| claim.clone(), |it| it.closed_by(claim.owner));
+            let fence = old.filter(|it| it.will.is_some()).map(Arc::unwrap_or_clone);
+            match self.change_fenced(Command::ClaimClientId(new.clone()), fence).await {
+                Err(error) if error.code == code::CONNECTION_FORCED => {}
+                result => break result?,
+            }
+        };
         held.on_claimed();
         let mut is_settled = false;
         if let Some(closed) = outcome.replaced_claim.as_ref().filter(|it| it.is_closed()) {
@@ -170,6 +180,7 @@ impl Gateway {
                 None => unresponsive = Some(previous),
             }
         }
+        held.claim = claim;
         let clean_start = clean_start || has_ended;
         let inherited = outcome.replaced_claim.filter(|it| !is_settled && it.will.is_some());
         let session =
@@ -320,10 +331,7 @@ impl Gateway {
         if let (Some(will), Some(open)) = (&session.will, self.phase.as_open()) {
             claim.will = Some(wills::store(will, &open.principal, session.expiry, false));
         } else if let Some(old) = &session.inherited {
-            let close = |it: &StoredWill| StoredWill { keep_alive_secs: None, ..it.clone() };
-            let will = old.will.as_deref().map(close).map(Arc::new);
-            // It keeps its user, whose permissions apply to the will.
-            *claim = ClientClaim { owner: claim.owner, will, ..ClientClaim::clone(old) };
+            *claim = old.closed_by(claim.owner);
         }
     }
 

@@ -34,6 +34,13 @@ impl ClientClaim {
     pub fn is_closed(&self) -> bool {
         self.will.as_ref().is_some_and(|will| will.keep_alive_secs.is_none())
     }
+
+    /// The claim that `owner` releases to put back this will. Its user still authorises the will.
+    #[must_use]
+    pub fn closed_by(&self, owner: ConnectionId) -> Self {
+        let close = |it: &StoredWill| StoredWill { keep_alive_secs: None, ..it.clone() };
+        Self { owner, will: self.will.as_deref().map(close).map(Arc::new), ..self.clone() }
+    }
 }
 
 /// A will that any node can publish (ADR 0118).
@@ -49,7 +56,7 @@ pub struct StoredWill {
     pub login: StoredLogin,
 }
 
-/// What another node needs to authorise a user who has logged in. It contains no secret.
+/// Lets any node check the permissions of the user who set a will. Holds no password or token.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredLogin {
     /// The incarnation of the internal user that the login depends on.

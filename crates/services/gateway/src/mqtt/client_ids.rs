@@ -174,7 +174,7 @@ pub(super) struct HeldClientId {
 impl HeldClientId {
     /// Call before submitting the claim, so that the next owner finds this one.
     pub(super) fn new(
-        cx: Arc<GatewayContext>,
+        cx: &Arc<GatewayContext>,
         claim: ClientClaim,
         record: Arc<ConnectionRecord>,
     ) -> Self {
@@ -187,7 +187,7 @@ impl HeldClientId {
             lost_for: None,
         };
         cx.client_ids.holders.lock().insert(claim.owner, holder);
-        Self { cx, claim, takeover_rx, takeover: None, state: Bytes::new() }
+        Self { cx: Arc::clone(cx), claim, takeover_rx, takeover: None, state: Bytes::new() }
     }
 
     pub(super) fn on_claimed(&self) {

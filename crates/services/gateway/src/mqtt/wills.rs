@@ -143,7 +143,7 @@ impl GatewayContext {
             let will = StoredWill { delay_secs: 0, keep_alive_secs, ..StoredWill::clone(&will) };
             ClientClaim { owner, will: Some(Arc::new(will)), ..ClientClaim::clone(&old) }
         };
-        let mut held = HeldClientId::new(Arc::clone(&self), claim(None), record);
+        let mut held = HeldClientId::new(&self, claim(None), record);
         // With a short Keep Alive, other nodes soon continue if this one fails.
         let command = Box::new(Command::ClaimClientId(claim(Some(2))));
         let fence = ClientClaim { will: None, ..ClientClaim::clone(&old) };
