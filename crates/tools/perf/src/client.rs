@@ -27,8 +27,8 @@ pub async fn connect(uri: &str, name: &str, options: &Options) -> Result<Client>
         vhost: &uri.vhost,
         credentials: Some((&user.username, &user.password)),
         heartbeat: options.heartbeat,
-        // Holds a full socket buffer.
-        read_buffer_bytes: 1 << 20,
+        // Holds a full socket buffer, unless clearing that much would slow a short connection.
+        read_buffer_bytes: if options.repeat.is_some() { 0 } else { 1 << 20 },
         // With hundreds of clients, a shorter one takes significant CPU time away from the broker.
         tick: Duration::from_millis(100),
     };

@@ -14,7 +14,7 @@ use anyhow::{Result, bail};
 use crate::stamp::{self, MessageId};
 use crate::state::{Latencies, RunState};
 use crate::tracker::{DeliveryTracker, OrderCursor};
-use crate::{churn, client};
+use crate::{client, repeat};
 
 /// The results of one consumer.
 #[derive(Debug, Default)]
@@ -33,8 +33,8 @@ pub struct ConsumerStats {
 /// Runs consumer `index` until `stop_consuming` is set.
 pub async fn run(state: &RunState, index: u16) -> Result<ConsumerStats> {
     let options = &state.options;
-    if options.churn {
-        return churn::run(state, index).await;
+    if let Some(operation) = options.operation() {
+        return repeat::run(state, index, operation).await;
     }
     let name = format!("leveret-perf consumer {}", index + 1);
     let mut client = client::connect(&options.uri, &name, options).await?;

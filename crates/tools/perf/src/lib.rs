@@ -16,7 +16,6 @@
 )]
 
 pub mod bench;
-pub mod churn;
 pub mod client;
 pub mod confirms;
 pub mod consumer;
@@ -24,6 +23,7 @@ pub mod options;
 pub mod pacing;
 pub mod process;
 pub mod publisher;
+pub mod repeat;
 pub mod report;
 pub mod run;
 pub mod stamp;

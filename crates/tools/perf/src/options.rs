@@ -8,6 +8,7 @@ use anyhow::{Result, bail, ensure};
 use clap::{Args, Parser, Subcommand};
 
 use crate::bench::CompareOptions;
+use crate::repeat::Operation;
 
 /// A load generator for any AMQP 0.9.1 broker.
 #[derive(Debug, Parser)]
@@ -90,6 +91,11 @@ pub struct Options {
     /// --publishers 0
     #[arg(long, conflicts_with_all = ["verify", "queues"])]
     pub churn: bool,
+    /// Instead of receiving messages, each consumer repeats this operation, which is reported as one
+    /// consumed message. Needs --publishers 0
+    #[arg(long, value_name = "OPERATION",
+          conflicts_with_all = ["churn", "verify", "queues", "exchange", "exclusive", "stream"])]
+    pub repeat: Option<Operation>,
     /// Arguments of the queues, such as {"x-queue-type":"quorum"}
     #[arg(long, value_name = "JSON", value_parser = parse_table)]
     pub queue_args: Option<FieldTable>,
@@ -177,6 +183,11 @@ impl Options {
         }
     }
 
+    /// What each consumer repeats instead of receiving messages.
+    pub fn operation(&self) -> Option<Operation> {
+        self.repeat.or(self.churn.then_some(Operation::Churn))
+    }
+
     /// The number of consumer groups. Each group receives every message once. The consumers of a
     /// queue form one group; each consumer of a stream is in a different group.
     pub fn consumer_groups(&self) -> u16 {
@@ -200,7 +211,13 @@ impl Options {
         let Self { publishers, consumers, size, .. } = *self;
         let (queues, prefetch) = (self.queues.unwrap_or(1), self.prefetch().unwrap_or(0));
         ensure!(publishers > 0 || consumers > 0, "at least one publisher or consumer is required");
-        ensure!(!self.churn || publishers == 0, "--churn needs --publishers 0");
+        if self.operation().is_some() && publishers > 0 {
+            bail!("--churn and --repeat need --publishers 0");
+        }
+        // Other consumers would take the messages that this one waits for.
+        if matches!(self.repeat, Some(Operation::Rpc | Operation::Prefetch)) && consumers > 1 {
+            bail!("--repeat rpc and --repeat prefetch need --consumers 1");
+        }
         ensure!(!self.verify || size >= 8, "--verify needs --size 8 or more, not {size}");
         ensure!(!self.latency || size >= 16, "--latency needs --size 16 or more, not {size}");
         // A delivery from one queue would interrupt subscribing to the next.
@@ -283,6 +300,12 @@ mod tests {
         check(
             "leveret-perf --exclusive --queues 2",
             Err("--exclusive needs exactly one consumer per queue"),
+        );
+        check("leveret-perf --churn --publishers 0 --consumers 4", Ok(()));
+        check("leveret-perf --repeat get", Err("--churn and --repeat need --publishers 0"));
+        check(
+            "leveret-perf --repeat rpc --publishers 0 --consumers 2",
+            Err("--repeat rpc and --repeat prefetch need --consumers 1"),
         );
         check("leveret-perf --stream --consumers 0", Ok(()));
         check(

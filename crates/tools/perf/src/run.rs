@@ -110,7 +110,7 @@ fn monitor(state: &RunState) -> Result<MonitorSummary> {
     let (mut last_progress, mut last_total, mut completed_at, mut stalled) =
         (Instant::now(), 0, None, false);
     let mut pause = Duration::from_millis(1);
-    while state.failure().is_none() {
+    while !state.stop_consuming.load(Ordering::Acquire) {
         std::thread::sleep(pause);
         pause = Duration::from_millis(5);
         progress.print_if_due(start);
@@ -238,8 +238,8 @@ fn set_up(state: &RunState) -> Result<()> {
 /// Deletes the queues, unless another run may want to consume what this one published.
 fn tear_down(state: &RunState) -> Result<()> {
     let options = &state.options;
-    let both = options.publishers > 0 && options.consumers > 0;
-    if options.no_declare || options.exclusive || options.keep || !both {
+    let is_complete = options.repeat.is_some() || (options.publishers > 0 && options.consumers > 0);
+    if options.no_declare || options.exclusive || options.keep || !is_complete {
         return Ok(());
     }
     for_each_queue(state, async |client, queue| {

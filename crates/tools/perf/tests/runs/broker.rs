@@ -277,6 +277,9 @@ impl Session {
                 AMQPClass::Queue(Queue::DeleteOk(queue::DeleteOk { message_count: 0 }))
             }
             AMQPClass::Basic(Basic::Qos(_)) => AMQPClass::Basic(Basic::QosOk(basic::QosOk {})),
+            AMQPClass::Basic(Basic::Get(_)) => {
+                AMQPClass::Basic(Basic::GetEmpty(basic::GetEmpty {}))
+            }
             AMQPClass::Basic(Basic::Consume(consume)) => {
                 let stream = self.stream.try_clone()?;
                 let mut consumers = self.consumers.lock().unwrap();

@@ -106,6 +106,23 @@ fn latency_includes_the_wait_behind_the_schedule() {
 }
 
 #[test]
+fn repeated_operations_are_counted_and_timed() {
+    // `prefetch` needs a broker that stores messages.
+    for operation in ["connect", "confirm", "rpc", "declare", "get"] {
+        let options = format!("--publishers 0 --repeat {operation} --messages 3");
+        let report = run(Fault::None, &options).unwrap();
+        assert!(report.is_success() && report.consumed >= 3, "{operation}: {report}");
+        assert!(report.latency.is_some(), "{operation}");
+    }
+}
+
+#[test]
+fn unanswered_operation_fails_the_run() {
+    let error = run(Fault::NoConfirm, "--publishers 0 --repeat confirm --stall 0.3").unwrap_err();
+    assert_eq!(error, "consumer 1: the broker did not respond within 300ms");
+}
+
+#[test]
 fn unreachable_broker_is_an_error() {
     let line = "leveret-perf --uri amqp://127.0.0.1:1 --messages 1";
     let options = CommandLine::try_parse_from(line.split(' ')).unwrap().options;
