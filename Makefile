@@ -115,7 +115,7 @@ golden: build-deps ## write the golden archives of a new release into tests/gold
 
 bench: $(if $(LEVERET_BIN_DIR),,build) ## compare with another broker and write docs/benchmarks.md; see bench.sh for the variables
 	$(scripts)/bench.sh
-	$(scripts)/bench-work-queues.sh
+	$(if $(filter 0,$(WORK_QUEUES)),,$(scripts)/bench-work-queues.sh)
 
 bench-work-queues: $(if $(LEVERET_BIN_DIR),,build) ## measure message groups and rate limits, and write their section of docs/benchmarks.md
 	$(scripts)/bench-work-queues.sh

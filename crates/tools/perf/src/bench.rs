@@ -1,7 +1,7 @@
 //! The benchmark suite of `make bench`: [`compare`] measures and [`render`] writes the page.
 
+mod chart;
 mod page;
-mod plot;
 mod results;
 mod runner;
 mod workloads;

@@ -27,7 +27,7 @@ pub struct CommandLine {
 pub enum Command {
     /// Run the standard workloads against two brokers and save the results as JSON
     Compare(Box<CompareOptions>),
-    /// Write benchmarks.md and its plots from the results of `compare`
+    /// Write benchmarks.md and its chart from the results of `compare`
     Render {
         /// The file written by `compare`
         results: PathBuf,

@@ -1,6 +1,5 @@
 //! A client that repeats one short operation, and waits for each to complete.
 
-use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -57,84 +56,17 @@ pub async fn run(state: &RunState, index: u16, operation: Operation) -> Result<C
     if matches!(operation, Operation::Confirm | Operation::Prefetch) {
         client.call(AMQPClass::Confirm(Confirm::Select(Select { nowait: false }))).await?;
     }
-    let stats = match operation {
-        Operation::Connect => {
-            measure(state, async |_| {
-                let mut client = connect().await?;
-                declare(&mut client, state, queue).await?;
-                publish(&mut client, options, queue, None);
-                client::close(client).await
-            })
-            .await?
+    let mut server = None;
+    if operation == Operation::Rpc {
+        consume(server.insert(connect().await?), queue, false).await?;
+        consume(&mut client, DIRECT_REPLY_TO, true).await?;
+    } else if operation == Operation::Prefetch {
+        for _ in 0..BACKLOG / BACKLOG_BATCH {
+            publish_confirmed(&mut client, state, &mut confirms, BACKLOG_BATCH).await?;
         }
-        Operation::Confirm => {
-            measure(state, async |_| publish_confirmed(&mut client, state, &mut confirms, 1).await)
-                .await?
-        }
-        Operation::Rpc => {
-            let mut server = connect().await?;
-            consume(&mut server, queue, false).await?;
-            consume(&mut client, DIRECT_REPLY_TO, true).await?;
-            let requests = measure(state, async |_| {
-                publish(&mut client, options, queue, Some(DIRECT_REPLY_TO.as_bytes()));
-                receive(&mut client, options).await.map(drop)
-            });
-            let stats = tokio::select! {
-                result = requests => result?,
-                result = serve(&mut server, options) => match result? {},
-            };
-            client::close(server).await?;
-            stats
-        }
-        Operation::Prefetch => {
-            for _ in 0..BACKLOG / BACKLOG_BATCH {
-                publish_confirmed(&mut client, state, &mut confirms, BACKLOG_BATCH).await?;
-            }
-            let qos = Qos { prefetch_count: 1, global: false };
-            client.call(AMQPClass::Basic(Basic::Qos(qos))).await?;
-            consume(&mut client, queue, false).await?;
-            measure(state, async |count| {
-                let (delivery_tag, _) = receive(&mut client, options).await?;
-                acknowledge(&mut client, delivery_tag);
-                if count + 1 == BACKLOG {
-                    state.stop();
-                }
-                Ok(())
-            })
-            .await?
-        }
-        Operation::Declare => {
-            measure(state, async |_| declare(&mut client, state, queue).await).await?
-        }
-        Operation::Get => {
-            measure(state, async |_| {
-                let get = Get { queue: queue.into(), no_ack: false };
-                let reply = client.call(AMQPClass::Basic(Basic::Get(get))).await?;
-                let is_empty = matches!(reply, AMQPClass::Basic(Basic::GetEmpty(_)));
-                ensure!(is_empty, "queue {queue} is not empty; purge it or use another --queue");
-                Ok(())
-            })
-            .await?
-        }
-        Operation::Churn => {
-            measure(state, async |count| {
-                for method in life_cycle(&format!("{queue}-{}-{index}-{count}", state.run_id)) {
-                    client.call(method).await?;
-                }
-                Ok(())
-            })
-            .await?
-        }
-    };
-    client::close(client).await?;
-    Ok(stats)
-}
-
-/// Times the calls of `operation`, which receives the number of earlier calls.
-async fn measure(
-    state: &RunState,
-    mut operation: impl AsyncFnMut(u64) -> Result<()>,
-) -> Result<ConsumerStats> {
+        client.call(AMQPClass::Basic(Basic::Qos(Qos { prefetch_count: 1, global: false }))).await?;
+        consume(&mut client, queue, false).await?;
+    }
     let mut stats = ConsumerStats::default();
     state.ready.fetch_add(1, Ordering::AcqRel);
     while !state.stop_consuming.load(Ordering::Acquire) {
@@ -143,17 +75,55 @@ async fn measure(
             continue;
         }
         let start = Instant::now();
-        operation(stats.count).await?;
+        match operation {
+            Operation::Connect => {
+                let mut client = connect().await?;
+                declare(&mut client, state, queue).await?;
+                publish(&mut client, options, queue, None);
+                client::close(client).await?;
+            }
+            Operation::Confirm => publish_confirmed(&mut client, state, &mut confirms, 1).await?,
+            Operation::Rpc => {
+                publish(&mut client, options, queue, Some(DIRECT_REPLY_TO.as_bytes()));
+                tokio::select! {
+                    response = receive(&mut client, options) => drop(response?),
+                    error = serve(server.as_mut().expect("connected above"), options) => error?,
+                }
+            }
+            Operation::Prefetch => {
+                let (delivery_tag, _) = receive(&mut client, options).await?;
+                acknowledge(&mut client, delivery_tag);
+                if delivery_tag == BACKLOG {
+                    state.stop();
+                }
+            }
+            Operation::Declare => declare(&mut client, state, queue).await?,
+            Operation::Get => {
+                let get = Get { queue: queue.into(), no_ack: false };
+                let reply = client.call(AMQPClass::Basic(Basic::Get(get))).await?;
+                let is_empty = matches!(reply, AMQPClass::Basic(Basic::GetEmpty(_)));
+                ensure!(is_empty, "queue {queue} is not empty; purge it or use another --queue");
+            }
+            Operation::Churn => {
+                let queue = format!("{queue}-{}-{index}-{}", state.run_id, stats.count);
+                for method in life_cycle(&queue) {
+                    client.call(method).await?;
+                }
+            }
+        }
         stats.latency.0.saturating_record(start.elapsed().as_nanos().try_into()?);
         stats.count += 1;
         stats.last_delivery_at = Some(Instant::now());
         state.consumed.fetch_add(1, Ordering::Relaxed);
     }
+    for client in server.into_iter().chain([client]) {
+        client::close(client).await?;
+    }
     Ok(stats)
 }
 
-/// Responds to requests until an error occurs.
-async fn serve(server: &mut Client, options: &Options) -> Result<Infallible> {
+/// Responds to requests until an error occurs. It may be cancelled between two requests.
+async fn serve(server: &mut Client, options: &Options) -> Result<()> {
     loop {
         let (delivery_tag, properties) = receive(server, options).await?;
         let reply_to = Properties::parse(&properties)?.reply_to;

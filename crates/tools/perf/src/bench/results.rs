@@ -1,12 +1,12 @@
 //! The saved results of the suite, and the metrics derived from them.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
-use super::workloads::Workload;
+use super::workloads::{Target, Workload};
 use crate::report::{Report, format_thousands};
 
-/// The share of the offered rate that a broker must deliver to sustain it.
-const SUSTAINED_SHARE: f64 = 0.95;
 /// The ratio above which one result is considered worse than another.
 const TOLERANCE: f64 = 1.1;
 
@@ -16,14 +16,8 @@ pub(super) struct Results {
     pub conditions: Vec<(String, String)>,
     /// Product and version of Leveret and, if there is one, of the other broker.
     pub brokers: Vec<String>,
-    pub rows: Vec<Row>,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Row {
-    pub workload: Workload,
-    /// In the order of [`Results::brokers`].
-    pub brokers: Vec<Rounds>,
+    /// By [`Workload::id`], and then in the order of `brokers`.
+    pub runs: BTreeMap<String, Vec<Rounds>>,
 }
 
 /// The runs of one workload on one broker. Empty if it was not run.
@@ -33,48 +27,60 @@ pub(super) struct Rounds {
     pub errors: Vec<String>,
 }
 
-impl Rounds {
-    /// The median over the rounds, or `None` if one failed or none has the metric.
-    pub(super) fn median(&self, metric: &Metric) -> Option<f64> {
-        let mut values: Vec<f64> = self.reports.iter().filter_map(metric.value).collect();
-        values.sort_by(f64::total_cmp);
-        let last = values.len().checked_sub(1).filter(|_| self.errors.is_empty())?;
-        Some(f64::midpoint(values[last / 2], values[values.len() / 2]))
+impl Results {
+    /// The median over the rounds for each broker, or `None` if a round failed or none has the
+    /// metric.
+    pub(super) fn medians(
+        &self,
+        workload: &Workload,
+        target: Target,
+        metric: &Metric,
+    ) -> Vec<Option<f64>> {
+        let median = |broker: usize| {
+            let rounds = self.runs.get(&workload.id(target))?.get(broker)?;
+            let mut values: Vec<f64> = rounds.reports.iter().filter_map(metric.value).collect();
+            values.sort_by(f64::total_cmp);
+            let last = values.len().checked_sub(1).filter(|_| rounds.errors.is_empty())?;
+            Some(f64::midpoint(values[last / 2], values[values.len() / 2]))
+        };
+        (0..self.brokers.len()).map(median).collect()
     }
-}
 
-impl Row {
-    /// Whether `broker` delivered too few of the messages that were offered at a fixed rate.
-    pub(super) fn is_overloaded(&self, broker: usize) -> bool {
-        let rates = self.workload.offered_rate().zip(self.brokers[broker].median(&RATE));
-        rates.is_some_and(|(offered, rate)| rate < f64::from(offered) * SUSTAINED_SHARE)
+    /// The formatted median of each broker.
+    pub(super) fn figures(
+        &self,
+        workload: &Workload,
+        target: Target,
+        metric: &Metric,
+    ) -> Vec<String> {
+        let medians = self.medians(workload, target, metric);
+        medians.into_iter().map(|median| metric.format(median)).collect()
     }
 
-    /// Describes each compared metric in which Leveret is more than 10% worse.
-    pub(super) fn shortfalls(&self) -> Vec<String> {
-        let [leveret, other] = &self.brokers[..] else { return Vec::new() };
-        if self.is_overloaded(1) && !self.is_overloaded(0) {
-            // Costs per message at different rates are not comparable.
-            return Vec::new();
-        }
+    /// Describes each metric in which Leveret is more than 10% worse. It omits the disk bytes of
+    /// classic queues, which the page explains once.
+    pub(super) fn shortfalls(&self, workload: &Workload, target: Target) -> Vec<String> {
         let describe = |metric: &Metric| {
-            let (ours, theirs) = (leveret.median(metric)?, other.median(metric)?);
+            let medians = self.medians(workload, target, metric);
+            let [Some(ours), Some(theirs)] = medians[..] else { return None };
             let is_worse = if metric.is_cost {
-                // Do not list fractions of the displayed unit, such as stray disk writes.
-                ours > theirs * TOLERANCE && metric.format(ours) != metric.format(theirs)
+                ours > theirs * TOLERANCE
             } else {
                 ours < theirs * (2.0 - TOLERANCE)
             };
-            let (ours, theirs) = (metric.format(ours), metric.format(theirs));
-            is_worse.then(|| format!("{}: {ours} against {theirs}", metric.label))
+            let (ours, theirs) = (metric.format(Some(ours)), metric.format(Some(theirs)));
+            // Do not list fractions of the displayed unit.
+            (is_worse && ours != theirs)
+                .then(|| format!("{}: {ours} against {theirs}", metric.label))
         };
-        METRICS.iter().filter_map(describe).collect()
+        let metrics = [RATE, CPU, LATENCY_P50, LATENCY_P99, CONFIRM_P50, CONFIRM_P99, MEMORY];
+        metrics.iter().chain(target.is_quorum().then_some(&DISK)).filter_map(describe).collect()
     }
 }
 
-/// A column of the result tables.
+/// A figure that is derived from a report.
 pub(super) struct Metric {
-    pub label: &'static str,
+    label: &'static str,
     decimals: usize,
     /// Whether lower values are better.
     is_cost: bool,
@@ -86,11 +92,12 @@ impl Metric {
         Self { label, decimals, is_cost: true, value }
     }
 
-    pub(super) fn format(&self, value: f64) -> String {
-        if self.decimals == 0 || value >= 1000.0 {
-            return format_thousands(value);
+    pub(super) fn format(&self, value: Option<f64>) -> String {
+        match value {
+            None => "–".to_owned(),
+            Some(value) if value >= 100.0 => format_thousands(value),
+            Some(value) => format!("{value:.*}", self.decimals),
         }
-        format!("{value:.*}", self.decimals)
     }
 }
 
@@ -98,59 +105,54 @@ pub(super) const RATE: Metric =
     Metric { label: "rate, 1/s", decimals: 0, is_cost: false, value: |run| Some(run.consume_rate) };
 pub(super) const CPU: Metric =
     Metric::cost("CPU, µs", 1, |run| Some(run.broker?.cpu_us_per_message));
-pub(super) const LATENCY: [Metric; 2] = [
-    Metric::cost("latency p50, ms", 2, |run| Some(run.latency?.p50)),
-    Metric::cost("latency p99, ms", 2, |run| Some(run.latency?.p99)),
-];
-pub(super) const CONFIRM: [Metric; 2] = [
-    Metric::cost("confirm p50, ms", 2, |run| Some(run.confirms.as_ref()?.latency?.p50)),
-    Metric::cost("confirm p99, ms", 2, |run| Some(run.confirms.as_ref()?.latency?.p99)),
-];
-const MEMORY: Metric =
+pub(super) const LATENCY_P50: Metric =
+    Metric::cost("latency p50, ms", 2, |run| Some(run.latency?.p50));
+pub(super) const LATENCY_P99: Metric =
+    Metric::cost("latency p99, ms", 2, |run| Some(run.latency?.p99));
+const CONFIRM_P50: Metric =
+    Metric::cost("confirm p50, ms", 2, |run| Some(run.confirms.as_ref()?.latency?.p50));
+const CONFIRM_P99: Metric =
+    Metric::cost("confirm p99, ms", 2, |run| Some(run.confirms.as_ref()?.latency?.p99));
+pub(super) const MEMORY: Metric =
     Metric::cost("memory, MiB", 0, |run| Some(run.broker?.sample.rss_peak as f64 / 1_048_576.0));
-const DISK: Metric = Metric::cost("disk, B", 0, |run| {
-    let operations = if run.published > 0 { run.published } else { run.consumed };
-    Some(run.machine_disk_bytes as f64 / operations.max(1) as f64)
+pub(super) const DISK: Metric = Metric::cost("disk bytes per message", 0, |run| {
+    (run.published > 0).then(|| run.machine_disk_bytes as f64 / run.published as f64)
 });
-
-pub(super) const METRICS: [Metric; 8] = {
-    let ([latency_p50, latency_p99], [confirm_p50, confirm_p99]) = (LATENCY, CONFIRM);
-    [RATE, CPU, latency_p50, latency_p99, confirm_p50, confirm_p99, MEMORY, DISK]
-};
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::bench::workloads::named;
 
     fn rounds(rates: &[f64], disk_bytes: u64) -> Rounds {
         let report = |rate: &f64| Report {
             consume_rate: *rate,
+            published: 1,
             machine_disk_bytes: disk_bytes,
             ..Report::default()
         };
         Rounds { reports: rates.iter().map(report).collect(), errors: Vec::new() }
     }
 
-    fn row(leveret: Rounds, other: Rounds) -> Row {
-        let workload = super::super::workloads::all().remove(0);
-        assert_eq!(workload.offered_rate(), Some(100));
-        Row { workload, brokers: vec![leveret, other] }
+    fn shortfalls(target: Target, leveret: Rounds, other: Rounds) -> Vec<String> {
+        let runs = BTreeMap::from([(named("steady-1000").id(target), vec![leveret, other])]);
+        let results = Results { conditions: Vec::new(), brokers: vec![String::new(); 2], runs };
+        results.shortfalls(named("steady-1000"), target)
     }
 
     #[test]
     fn only_differences_above_ten_percent_are_shortfalls() {
-        assert!(row(rounds(&[91.0], 109), rounds(&[100.0], 100)).shortfalls().is_empty());
-        assert!(row(rounds(&[1.0], 500), Rounds::default()).shortfalls().is_empty());
+        let other = || rounds(&[100.0], 100);
+        assert!(shortfalls(Target::Quorum, rounds(&[91.0], 109), other()).is_empty());
+        assert!(shortfalls(Target::Quorum, rounds(&[1.0], 500), Rounds::default()).is_empty());
         assert_eq!(
-            row(rounds(&[200.0, 89.0, 1.0], 111), rounds(&[100.0], 100)).shortfalls(),
-            ["rate, 1/s: 89 against 100", "disk, B: 111 against 100"]
+            shortfalls(Target::Quorum, rounds(&[200.0, 89.0, 1.0], 111), other()),
+            ["rate, 1/s: 89 against 100", "disk bytes per message: 111 against 100"]
         );
     }
 
     #[test]
-    fn overload_is_a_rate_below_the_offered_one() {
-        let row = row(rounds(&[96.0], 500), rounds(&[94.0], 100));
-        assert!(row.shortfalls().is_empty());
-        assert_eq!((row.is_overloaded(0), row.is_overloaded(1)), (false, true));
+    fn disk_bytes_of_classic_queues_are_not_listed() {
+        assert!(shortfalls(Target::Classic, rounds(&[1.0], 500), rounds(&[1.0], 1)).is_empty());
     }
 }

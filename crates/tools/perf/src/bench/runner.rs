@@ -3,6 +3,7 @@
 //! Absolute results on a shared host are noisy, so each workload runs on both brokers in turn, and
 //! the broker that goes first alternates.
 
+use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -12,8 +13,8 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use regex::Regex;
 
-use super::results::{RATE, Results, Rounds, Row};
-use super::workloads::{self, Endpoint, Group, Workload};
+use super::results::{RATE, Results, Rounds};
+use super::workloads::{self, Target, Workload};
 use crate::options::Options;
 use crate::report::{ConfirmReport, Report};
 use crate::{client, process, run, stamp};
@@ -25,8 +26,9 @@ const GRACE: Duration = Duration::from_mins(1);
 #[derive(Debug, Clone, Args)]
 pub struct CompareOptions {
     /// Leveret's deployments, as space-separated KEY=VALUE pairs with comma-separated lists: uri,
-    /// tls-uri and pid of a single node; cluster-uri and cluster-pid of three nodes. Workloads
-    /// whose URI is missing are not run
+    /// tls-uri and pid of a single node; cluster-uri and cluster-pid of three nodes;
+    /// slow-disk-uri of a node whose syncs take 2 ms longer. Workloads whose URI is missing are
+    /// not run
     #[arg(long, value_name = "SPEC", value_parser = Broker::parse)]
     leveret: Broker,
     /// The other broker's deployments, in the same form
@@ -53,6 +55,7 @@ pub struct CompareOptions {
 struct Broker {
     uris: Vec<String>,
     tls_uris: Vec<String>,
+    slow_disk_uris: Vec<String>,
     pids: Vec<String>,
     cluster_uris: Vec<String>,
     cluster_pids: Vec<String>,
@@ -65,6 +68,7 @@ impl Broker {
             let (list, values) = match pair.split_once('=') {
                 Some(("uri", values)) => (&mut broker.uris, values),
                 Some(("tls-uri", values)) => (&mut broker.tls_uris, values),
+                Some(("slow-disk-uri", values)) => (&mut broker.slow_disk_uris, values),
                 Some(("pid", values)) => (&mut broker.pids, values),
                 Some(("cluster-uri", values)) => (&mut broker.cluster_uris, values),
                 Some(("cluster-pid", values)) => (&mut broker.cluster_pids, values),
@@ -87,19 +91,21 @@ impl Broker {
     }
 
     /// The options that run `workload` on this broker, or `None` if a URI is missing.
-    fn arguments<'a>(&'a self, workload: &'a Workload) -> Option<Vec<&'a str>> {
-        let (uris, pids) = if workload.group.uses_cluster() {
-            (&self.cluster_uris, &self.cluster_pids)
-        } else {
-            (&self.uris, &self.pids)
+    fn arguments(&self, workload: &Workload, target: Target) -> Option<Vec<&str>> {
+        let (uris, pids) = match target {
+            Target::Classic => (&self.uris, self.pids.as_slice()),
+            Target::Tls => (&self.tls_uris, self.pids.as_slice()),
+            Target::SlowDisk => (&self.slow_disk_uris, [].as_slice()),
+            Target::Quorum | Target::Follower => (&self.cluster_uris, self.cluster_pids.as_slice()),
         };
-        let mut arguments = match workload.endpoint {
-            Endpoint::Leader => vec!["--uri", uris.first()?],
-            Endpoint::Follower => vec!["--uri", uris.get(1)?, "--declare-uri", uris.first()?],
-            Endpoint::Tls => vec!["--uri", self.tls_uris.first()?, "--insecure"],
+        let first = uris.first()?.as_str();
+        let mut arguments = match target {
+            Target::Follower => vec!["--uri", uris.get(1)?.as_str(), "--declare-uri", first],
+            Target::Tls => vec!["--uri", first, "--insecure"],
+            _ => vec!["--uri", first],
         };
-        arguments.extend(pids.iter().flat_map(|pid| ["--broker-pid", pid]));
-        if matches!(workload.group, Group::Quorum | Group::QuorumSweep) {
+        arguments.extend(pids.iter().flat_map(|pid| ["--broker-pid", pid.as_str()]));
+        if target.is_quorum() {
             arguments.extend(["--queue-args", r#"{"x-queue-type":"quorum"}"#]);
         }
         arguments.extend(workload.options.split(' '));
@@ -110,34 +116,24 @@ impl Broker {
 /// Runs the suite, saving the results after every workload. Returns whether all runs succeeded.
 pub fn compare(options: &CompareOptions) -> Result<bool> {
     let brokers: Vec<&Broker> = [&options.leveret].into_iter().chain(&options.peer).collect();
-    let rows: Vec<Row> = workloads::all()
-        .into_iter()
-        .filter(|workload| options.only.is_match(&workload.id()))
-        .map(|workload| Row { workload, brokers: vec![Rounds::default(); brokers.len()] })
+    let selected: Vec<_> = workloads::all()
+        .filter(|(workload, target)| options.only.is_match(&workload.id(*target)))
         .collect();
-    ensure!(!rows.is_empty(), "no workload matches {:?}", options.only.as_str());
+    ensure!(!selected.is_empty(), "no workload matches {:?}", options.only.as_str());
     let names = brokers.iter().zip(["Leveret", "other broker"]);
     let names = names.map(|(broker, fallback)| broker.version().unwrap_or(fallback.to_owned()));
-    let mut results = Results { conditions: conditions(options)?, brokers: names.collect(), rows };
-    for index in 0..results.rows.len() {
+    let runs = BTreeMap::new();
+    let mut results = Results { conditions: conditions(options)?, brokers: names.collect(), runs };
+    for (index, (workload, target)) in selected.into_iter().enumerate() {
+        let (id, mut rounds) = (workload.id(target), vec![Rounds::default(); brokers.len()]);
         for round in 0..usize::from(options.rounds) {
             for turn in 0..brokers.len() {
                 let broker = (round + index + turn) % brokers.len();
-                let (earlier, rest) = results.rows.split_at_mut(index);
-                let Row { workload, brokers: rounds } = &mut rest[0];
-                let overloaded = |row: &Row| {
-                    workload.group.is_sweep()
-                        && row.workload.group == workload.group
-                        && row.is_overloaded(broker)
-                };
-                let arguments = brokers[broker].arguments(workload);
-                let Some(arguments) = arguments.filter(|_| !earlier.iter().any(overloaded)) else {
-                    continue;
-                };
-                let (id, started) = (workload.id(), Instant::now());
+                let Some(arguments) = brokers[broker].arguments(workload, target) else { continue };
+                let started = Instant::now();
                 let summary = match measure(&id, &arguments, options.seconds) {
                     Ok(report) => {
-                        let rate = RATE.format(report.consume_rate);
+                        let rate = RATE.format(Some(report.consume_rate));
                         rounds[broker].reports.push(report);
                         format!("{rate:>10}/s")
                     }
@@ -149,11 +145,12 @@ pub fn compare(options: &CompareOptions) -> Result<bool> {
                 let (name, took) = (&results.brokers[broker], started.elapsed().as_secs_f64());
                 drop(writeln!(std::io::stderr(), "{id:<32} {name:<16} {took:>5.1} s {summary}"));
             }
-            std::fs::write(&options.results, serde_json::to_vec_pretty(&results)?)
-                .with_context(|| format!("cannot write {}", options.results.display()))?;
         }
+        results.runs.insert(id, rounds);
+        std::fs::write(&options.results, serde_json::to_vec_pretty(&results)?)
+            .with_context(|| format!("cannot write {}", options.results.display()))?;
     }
-    Ok(results.rows.iter().flat_map(|row| &row.brokers).all(|rounds| rounds.errors.is_empty()))
+    Ok(results.runs.values().flatten().all(|rounds| rounds.errors.is_empty()))
 }
 
 /// Runs one workload in a child process, which can be killed if the broker hangs.

@@ -1,129 +1,114 @@
 //! The workloads of the suite.
 
-use serde::{Deserialize, Serialize};
+use Target::{Classic, Follower, Quorum, SlowDisk, Tls};
 
-const PIPELINED: &str = "--persistent --size 1024 --confirms 1000 --ack-every 10";
-const STEADY: &str =
-    "--persistent --size 1024 --confirms 100 --ack-every 1 --prefetch 100 --rate 1000";
-
-/// Transient messages, which only classic queues support.
-const FLOODS: [(&str, &str); 2] = [("flood-16B", "--size 16"), ("flood-1KiB", "--size 1024")];
-
-const PERSISTENT: [(&str, &str); 8] = [
-    ("pipelined-16B", "--persistent --size 16 --confirms 1000 --ack-every 10"),
-    ("pipelined-1KiB", PIPELINED),
-    ("one-by-one", "--persistent --size 1024 --confirms 1 --ack-every 1 --prefetch 1"),
-    (
-        "workers-50",
-        "--persistent --size 1024 --confirms 1 --ack-every 1 --prefetch 1 --publishers 50 \
-         --consumers 50",
-    ),
-    ("steady-1000", STEADY),
-    (
-        "queues-200",
-        "--persistent --size 1024 --confirms 1 --ack-every 1 --prefetch 10 --queues 200 \
-         --publishers 200 --consumers 200 --rate 5",
-    ),
-    (
-        "fanout-50",
-        "--persistent --size 1024 --confirms 100 --ack-every 10 --queues 50 --consumers 50 \
-         --exchange amq.fanout",
-    ),
-    ("large-1MiB", "--persistent --size 1048576 --confirms 8 --ack-every 1 --prefetch 8"),
-];
-
-const SWEEP_RATES: [u32; 5] = [100, 1_000, 5_000, 20_000, 50_000];
-
-/// A set of workloads that share a deployment and a section of the page.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Group {
+/// The deployment and queue type that a workload runs on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Target {
+    /// A single node.
     Classic,
+    /// The TLS listener of that node.
+    Tls,
+    /// A single node whose syncs are delayed.
+    SlowDisk,
+    /// The first of three nodes, which also declares the queues and therefore leads them.
     Quorum,
-    Churn,
-    ClassicSweep,
-    QuorumSweep,
+    /// The second of those nodes.
+    Follower,
 }
 
-impl Group {
+impl Target {
     pub(super) fn name(self) -> &'static str {
         match self {
-            Self::Classic => "classic",
-            Self::Quorum => "quorum",
-            Self::Churn => "churn",
-            Self::ClassicSweep => "classic-sweep",
-            Self::QuorumSweep => "quorum-sweep",
+            Classic => "classic",
+            Tls => "classic-tls",
+            SlowDisk => "classic-slow-disk",
+            Quorum => "quorum",
+            Follower => "quorum-follower",
         }
     }
 
-    pub(super) fn is_sweep(self) -> bool {
-        matches!(self, Self::ClassicSweep | Self::QuorumSweep)
-    }
-
-    pub(super) fn uses_cluster(self) -> bool {
-        !matches!(self, Self::Classic | Self::ClassicSweep)
+    pub(super) fn is_quorum(self) -> bool {
+        matches!(self, Quorum | Follower)
     }
 }
 
-/// Where publishers and consumers connect.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Endpoint {
-    /// The first node, which also declares the queues and therefore leads them.
-    Leader,
-    /// The second node.
-    Follower,
-    /// The TLS listener of the single node.
-    Tls,
-}
-
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug)]
 pub(super) struct Workload {
-    pub group: Group,
-    pub name: String,
+    name: &'static str,
+    pub title: &'static str,
     /// Command-line options of `leveret-perf`, separated by spaces.
-    pub options: String,
-    pub endpoint: Endpoint,
+    pub options: &'static str,
+    targets: &'static [Target],
 }
 
 impl Workload {
     /// A unique name such as `quorum/steady-1000`.
-    pub(super) fn id(&self) -> String {
-        format!("{}/{}", self.group.name(), self.name)
-    }
-
-    /// Messages per second of all publishers together, or `None` if the rate is unlimited.
-    pub(super) fn offered_rate(&self) -> Option<u32> {
-        let value = |option: &str| -> Option<u32> {
-            self.options.split(' ').skip_while(|word| *word != option).nth(1)?.parse().ok()
-        };
-        Some(value("--rate")? * value("--publishers").unwrap_or(1))
+    pub(super) fn id(&self, target: Target) -> String {
+        format!("{}/{}", target.name(), self.name)
     }
 }
 
-/// Returns all workloads in the order in which they run.
-pub(super) fn all() -> Vec<Workload> {
-    let new = |group, (name, options): (&str, &str)| Workload {
-        group,
-        name: name.to_owned(),
-        options: options.to_owned(),
-        endpoint: Endpoint::Leader,
-    };
-    let mut all = Vec::new();
-    for (group, sweep, endpoint, suffix) in [
-        (Group::Classic, Group::ClassicSweep, Endpoint::Tls, "tls"),
-        (Group::Quorum, Group::QuorumSweep, Endpoint::Follower, "follower"),
-    ] {
-        all.extend(SWEEP_RATES.map(|rate| {
-            new(sweep, (&format!("rate-{rate}"), &format!("{PIPELINED} --rate {rate}")))
-        }));
-        all.extend(PERSISTENT.map(|workload| new(group, workload)));
-        for (name, options) in [("steady-1000", STEADY), ("pipelined-1KiB", PIPELINED)] {
-            all.push(Workload { endpoint, ..new(group, (&format!("{name}-{suffix}"), options)) });
-        }
-    }
-    all.push(new(Group::Churn, ("temporary-queues", "--churn --publishers 0 --consumers 4")));
-    // Last, because the memory that they leave resident would inflate later figures.
-    all.extend(FLOODS.map(|workload| new(Group::Classic, workload)));
-    all
+const BOTH: &[Target] = &[Classic, Quorum];
+const WITH_SLOW_DISK: &[Target] = &[Classic, SlowDisk, Quorum];
+
+#[rustfmt::skip]
+pub(super) const OPERATIONS: &[Workload] = &[
+    Workload { name: "connect", title: "Connect, declare, publish and close", targets: BOTH,
+        options: "--publishers 0 --repeat connect --persistent --size 1024" },
+    Workload { name: "confirm", title: "Publish and wait for the confirm", targets: WITH_SLOW_DISK,
+        options: "--publishers 0 --repeat confirm --persistent --size 1024" },
+    Workload { name: "rpc", title: "RPC with direct reply-to", targets: BOTH,
+        options: "--publishers 0 --repeat rpc --size 1024" },
+    Workload { name: "prefetch-1", title: "Consume with prefetch 1", targets: BOTH,
+        options: "--publishers 0 --repeat prefetch --persistent --size 1024" },
+    Workload { name: "redeclare", title: "Redeclare a queue", targets: BOTH,
+        options: "--publishers 0 --repeat declare" },
+    Workload { name: "get-empty", title: "Empty `basic.get`", targets: BOTH,
+        options: "--publishers 0 --repeat get" },
+];
+
+/// The largest come last, because the memory that they leave resident would inflate later figures.
+#[rustfmt::skip]
+pub(super) const THROUGHPUT: &[Workload] = &[
+    Workload { name: "steady-1000", title: "1,000 messages per second", targets: BOTH,
+        options: "--persistent --size 1024 --confirms 100 --ack-every 1 --prefetch 100 --rate 1000" },
+    Workload { name: "workers-50", title: "50 publishers, 50 consumers", targets: WITH_SLOW_DISK,
+        options: "--persistent --size 1024 --confirms 1 --ack-every 1 --prefetch 1 --publishers 50 \
+                  --consumers 50" },
+    Workload { name: "pipelined-16B", title: "Pipelined, 16 B", targets: BOTH,
+        options: "--persistent --size 16 --confirms 1000 --ack-every 10" },
+    Workload { name: "pipelined-1KiB", title: "Pipelined, 1 KiB",
+        targets: &[Classic, Tls, Quorum, Follower],
+        options: "--persistent --size 1024 --confirms 1000 --ack-every 10" },
+    Workload { name: "fanout-50", title: "Fanout to 50 queues", targets: BOTH,
+        options: "--persistent --size 1024 --confirms 100 --ack-every 10 --queues 50 --consumers 50 \
+                  --exchange amq.fanout" },
+    Workload { name: "large-1MiB", title: "Messages of 1 MiB", targets: BOTH,
+        options: "--persistent --size 1048576 --confirms 8 --ack-every 1 --prefetch 8" },
+    Workload { name: "flood-1KiB", title: "Transient, no confirms or acks", targets: &[Classic],
+        options: "--size 1024" },
+];
+
+/// Returns the workload called `name`, which must exist.
+pub(super) fn named(name: &str) -> &'static Workload {
+    OPERATIONS
+        .iter()
+        .chain(THROUGHPUT)
+        .find(|workload| workload.name == name)
+        .expect("a known name")
+}
+
+/// Pairs each workload with each of its targets.
+pub(super) fn with_targets(workloads: &[Workload]) -> impl Iterator<Item = (&Workload, Target)> {
+    workloads
+        .iter()
+        .flat_map(|workload| workload.targets.iter().map(move |target| (workload, *target)))
+}
+
+/// Returns all workloads and their targets, in the order in which they run.
+pub(super) fn all() -> impl Iterator<Item = (&'static Workload, Target)> {
+    with_targets(OPERATIONS).chain(with_targets(THROUGHPUT))
 }
 
 #[cfg(test)]
@@ -134,7 +119,7 @@ mod tests {
 
     #[test]
     fn all_workloads_have_valid_options() {
-        for workload in super::all() {
+        for (workload, _) in super::all() {
             let line = format!("leveret-perf {}", workload.options);
             CommandLine::try_parse_from(line.split(' ')).unwrap().options.validate().unwrap();
         }
