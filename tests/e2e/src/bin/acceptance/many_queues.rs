@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use e2e::client::Client;
 use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder, quorum_arguments};
+use e2e::hibernation::HibernationStats;
 use e2e::wait::until_some_within;
 
 use crate::Measurement;
@@ -22,7 +23,7 @@ const SEQUENTIAL_DECLARES: usize = 1000;
 pub(crate) fn measure(count: usize) -> Vec<Measurement> {
     let mut cluster = ClusterBuilder::new().set("journal.segment_size", "32MiB").start();
     let empty_rss = cluster.resident_bytes();
-    // Let the background work of the first start finish, which would inflate the baseline.
+    // The background work of the first start would inflate the baseline. Nothing reports its end.
     std::thread::sleep(Duration::from_secs(10));
     let empty_cpu = measure_idle_cpu(&cluster, false);
     let mut client = cluster.channel(0);
@@ -38,8 +39,7 @@ pub(crate) fn measure(count: usize) -> Vec<Measurement> {
         ),
         passed: rate >= 300,
     }];
-    // Let the background work caused by the declarations finish.
-    std::thread::sleep(Duration::from_secs(10));
+    await_hibernation(&cluster, count);
     let cpu_growth = measure_idle_cpu(&cluster, false).saturating_sub(empty_cpu);
     let rss_growth = cluster.resident_bytes().saturating_sub(empty_rss);
     let bytes_per_member = rss_growth / (count as u64 * 3);
@@ -62,7 +62,7 @@ pub(crate) fn measure(count: usize) -> Vec<Measurement> {
     });
     let consumer_count = count.min(QUEUES_WITH_CONSUMERS);
     let _consumers = add_idle_consumers(&cluster, consumer_count);
-    std::thread::sleep(Duration::from_secs(5));
+    await_hibernation(&cluster, count);
     let cpu_per_mille = measure_idle_cpu(&cluster, false);
     let scraped_cpu = measure_idle_cpu(&cluster, true);
     measurements.push(Measurement {
@@ -75,6 +75,13 @@ pub(crate) fn measure(count: usize) -> Vec<Measurement> {
         passed: cpu_per_mille <= 100 && scraped_cpu <= 150,
     });
     measurements
+}
+
+/// Waits until all three members of each of the `count` queues are idle.
+fn await_hibernation(cluster: &Cluster, count: usize) {
+    until_some_within(Duration::from_mins(5), "all members hibernate", || {
+        HibernationStats::scrape(cluster).all_hibernating(count as u64 * 3).then_some(())
+    });
 }
 
 fn per_second(count: usize, elapsed: Duration) -> u128 {

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use e2e::cluster::{Cluster, ClusterBuilder};
 use e2e::mqtt::{Client, Options, QoS, message, will};
-use e2e::wait::until_some_within;
+use e2e::wait::{until_ok_within, until_some_within};
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::Measurement;
@@ -21,7 +22,8 @@ const CONNACK_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long each step of the scenario may take.
 const STEP_TIMEOUT: Duration = Duration::from_mins(5);
 
-/// What the clients and the scenario know.
+/// State shared between the client tasks, which record their connections and messages, and the
+/// main thread, which injects the faults and checks the results.
 #[derive(Default)]
 struct Ledger {
     /// The index of the current fault, and its node until that runs again.
@@ -32,7 +34,6 @@ struct Ledger {
     /// Devices that stay away until the end, when they collect their messages.
     absent: BTreeSet<usize>,
     is_publishing: bool,
-    is_ending: bool,
     /// The devices whose will was published since they last connected.
     wills: BTreeSet<usize>,
     published: usize,
@@ -48,6 +49,8 @@ struct Fleet {
     devices: usize,
     addresses: [SocketAddr; 3],
     ledger: Mutex<Ledger>,
+    /// Set after the last fault, so that the absent devices return.
+    is_ending: watch::Sender<bool>,
 }
 
 pub(crate) fn measure(devices: usize) -> Vec<Measurement> {
@@ -58,7 +61,8 @@ pub(crate) fn measure(devices: usize) -> Vec<Measurement> {
         .set("shutdown_timeout", "10s")
         .start();
     let addresses = [0, 1, 2].map(|node| cluster.listener(node, "mqtt"));
-    let fleet = Arc::new(Fleet { devices, addresses, ledger: Mutex::default() });
+    let is_ending = watch::Sender::new(false);
+    let fleet = Arc::new(Fleet { devices, addresses, ledger: Mutex::default(), is_ending });
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = runtime.expect("create a runtime");
@@ -75,6 +79,10 @@ pub(crate) fn measure(devices: usize) -> Vec<Measurement> {
     assert_eq!(cluster.queue_info(0, "mqtt-subscription-d0qos1")["type"], "quorum");
     fleet.ledger().is_publishing = true;
     for (fault, (node, is_killed)) in FAULTS.into_iter().enumerate() {
+        let acknowledged = fleet.ledger().acknowledged.len();
+        until_some_within(STEP_TIMEOUT, "messages flow before the fault", || {
+            (fleet.ledger().acknowledged.len() > acknowledged).then_some(())
+        });
         await_redundancy(&cluster, node);
         let absent_before = {
             let mut ledger = fleet.ledger();
@@ -100,7 +108,7 @@ pub(crate) fn measure(devices: usize) -> Vec<Measurement> {
         fleet.ledger().stopped = None;
     }
     fleet.ledger().is_publishing = false;
-    fleet.ledger().is_ending = true;
+    fleet.is_ending.send_replace(true);
     measurements.push(fleet.wait_until("all devices return and have their messages", |it| {
         it.absent.is_empty() && is_settled(it) && it.acknowledged.is_subset(&it.received)
     }));
@@ -123,7 +131,6 @@ pub(crate) fn measure(devices: usize) -> Vec<Measurement> {
 /// Waits until `node` may stop, as an operator would.
 fn await_redundancy(cluster: &Cluster, node: usize) {
     until_some_within(STEP_TIMEOUT, "no queue depends on the node", || {
-        std::thread::sleep(Duration::from_secs(1));
         let path = "/api/health/checks/node-is-quorum-critical";
         cluster.api(node).request("GET", path, None).ok().filter(|it| it.status == 200)
     });
@@ -136,16 +143,9 @@ impl Fleet {
 
     fn wait_until(&self, step: &str, condition: impl Fn(&Ledger) -> bool) -> Measurement {
         let started = Instant::now();
-        loop {
-            let passed = condition(&self.ledger());
-            if passed || started.elapsed() >= STEP_TIMEOUT {
-                return Measurement {
-                    summary: format!("{step}: {:.1?}", started.elapsed()),
-                    passed,
-                };
-            }
-            std::thread::sleep(Duration::from_millis(100));
-        }
+        let probe = || condition(&self.ledger()).then_some(()).ok_or(());
+        let passed = until_ok_within(STEP_TIMEOUT, probe).is_ok();
+        Measurement { summary: format!("{step}: {:.1?}", started.elapsed()), passed }
     }
 
     async fn run_client(self: Arc<Self>, number: usize) {
@@ -178,9 +178,7 @@ impl Fleet {
             };
             drop(client);
             if self.on_disconnected(number, node, &error) {
-                while !self.ledger().is_ending {
-                    sleep(Duration::from_secs(1)).await;
-                }
+                self.is_ending.subscribe().wait_for(|it| *it).await.expect("the fleet exists");
                 self.ledger().absent.remove(&number);
             }
             node = self.next_node(number, node);
