@@ -153,6 +153,64 @@ impl Fixture {
     }
 }
 
+const QUEUE: KeyspaceId = KeyspaceId(1);
+
+/// Returns a sync that is reading its last chunk, which has the transient messages 1 and 2.
+fn reading_transient_messages() -> InitialSync {
+    let mut initial_sync = InitialSync::new([QUEUE]);
+    let records = vec![(Seq(1), RecordMeta::default()), (Seq(2), RecordMeta::default())];
+    let scan =
+        MessageScan { records, last_scanned: Seq(2), last_assigned: Seq(2), retained: Vec::new() };
+    initial_sync.on_scanned(QUEUE, scan);
+    initial_sync
+}
+
+/// The put with which a drained node stores the transient message 2.
+fn late_put() -> Vec<Op> {
+    vec![put_op(QUEUE, Seq(2), RecordMeta::default(), Bytes::from_static(b"body"))]
+}
+
+/// Returns the payloads that a backup has after `ops`. Panics if a number is put twice.
+fn stored_after(ops: &[Op]) -> Vec<Vec<u8>> {
+    let mut backup = JournalModel::default();
+    for op in ops {
+        backup.apply(op);
+    }
+    backup.records.into_values().map(|(_, payload)| payload).collect()
+}
+
+#[test]
+fn no_placeholder_takes_the_number_of_a_transient_message() {
+    let mut during = reading_transient_messages();
+    let ops = [during.filter_live(late_put()), during.on_read(Vec::new(), None)];
+    assert_eq!(stored_after(&ops.concat()), [b"body"]);
+
+    let mut after = reading_transient_messages();
+    let ops = [after.on_read(Vec::new(), None), after.filter_live(late_put())];
+    assert_eq!(stored_after(&ops.concat()), [b"body"]);
+}
+
+#[test]
+fn release_follows_a_late_put() {
+    let release = || vec![Op::Release { keyspace: QUEUE, first: Seq(2), last: Seq(2) }];
+    let mut whole = reading_transient_messages();
+    let ops = [
+        whole.filter_live(late_put()),
+        whole.filter_live(release()),
+        whole.on_read(Vec::new(), None),
+    ];
+    assert!(stored_after(&ops.concat()).is_empty());
+
+    // The chunk ends before the message, so the scan returns to an earlier number.
+    let mut partial = reading_transient_messages();
+    let ops = [
+        partial.filter_live(late_put()),
+        partial.on_read(Vec::new(), Some(Seq(1))),
+        partial.filter_live(release()),
+    ];
+    assert!(stored_after(&ops.concat()).is_empty());
+}
+
 proptest! {
     /// Under any concurrent operations, the copies end up equal, the backup receives sequence
     /// numbers in order, and it learns the highest number assigned.
