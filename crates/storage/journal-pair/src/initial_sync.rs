@@ -13,8 +13,11 @@
 //! Records put after the last scan are deferred until the last chunk is sent. From then on the
 //! keyspace is live: all its operations are forwarded.
 //!
-//! The last chunk also carries the highest sequence number ever assigned, so that a node that opens
-//! the copy does not reuse it.
+//! A drained node also stores its transient messages, which a scan may already have passed. Such a
+//! *late put* is forwarded at once.
+//!
+//! If the queue's newest message has been removed, the last chunk puts and releases a *placeholder*
+//! with its sequence number, so that a node that opens the copy does not reuse it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -37,6 +40,7 @@ pub(crate) struct InitialSync {
 struct KeyspaceProgress {
     /// The first sequence number not yet scanned.
     scan_from: Seq,
+    /// The highest sequence number sent, in a chunk or by a late put.
     last_sent: Seq,
 }
 
@@ -104,14 +108,15 @@ impl InitialSync {
             // Skip records released since the scan.
             let Some(meta) = chunk.records.remove(&seq) else { continue };
             ops.push(put_op(keyspace, seq, meta, payload));
-            progress.last_sent = seq;
+            progress.last_sent = progress.last_sent.max(seq);
         }
         if let Some(up_to) = up_to.filter(|up_to| *up_to < chunk.last_scanned) {
             // The deferred operations are in the journal, so the next scan reflects them.
             progress.scan_from = up_to.next();
         } else if chunk.is_last {
-            if progress.last_sent < chunk.last_scanned {
-                let seq = chunk.last_scanned;
+            let seq = chunk.last_scanned;
+            // A transient message may still be put, and the journal forbids that after a release.
+            if progress.last_sent < seq && !chunk.records.contains_key(&seq) {
                 ops.push(put_op(keyspace, seq, RecordMeta::default(), Bytes::from_static(b"-")));
                 ops.push(Op::Release { keyspace, first: seq, last: seq });
             }
@@ -136,17 +141,13 @@ impl InitialSync {
             | Op::Release { keyspace, .. }
             | Op::Drop { keyspace } => *keyspace,
         };
-        let Some(KeyspaceProgress { scan_from, .. }) = self.remaining.get(&keyspace_id).copied()
-        else {
-            return Some(op);
-        };
+        let Some(progress) = self.remaining.get_mut(&keyspace_id) else { return Some(op) };
+        let KeyspaceProgress { scan_from, last_sent } = *progress;
         let mut chunk = self.chunk.as_mut().filter(|chunk| chunk.keyspace == keyspace_id);
         match &op {
             Op::Put { seq, .. } => {
-                // A transient message can be stored after the scan has passed it. The last number
-                // of a keyspace must follow its placeholder.
-                let is_end = chunk.as_ref().is_some_and(|it| it.is_last && *seq >= it.last_scanned);
-                if *seq < scan_from && !is_end {
+                if *seq < scan_from {
+                    progress.last_sent = last_sent.max(*seq);
                     if let Some(chunk) = chunk {
                         chunk.records.remove(seq);
                     }
@@ -182,7 +183,8 @@ impl InitialSync {
                         chunk.deferred.push(op.clone());
                     }
                 }
-                (*first < scan_from).then_some(op)
+                // After a partial read, a late put may be ahead of the scan.
+                (*first < scan_from || *first <= last_sent).then_some(op)
             }
             Op::Drop { .. } => {
                 self.remaining.remove(&keyspace_id);
