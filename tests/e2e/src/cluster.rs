@@ -306,6 +306,19 @@ impl Cluster {
         }
     }
 
+    /// Starts or stops closing all peer connections of a node, both open and new ones. Unlike after
+    /// [`isolate`](Self::isolate), the nodes notice that at once.
+    pub fn reject_connections(&self, node: usize, rejects: bool) {
+        for other in (0..self.nodes.len()).filter(|other| *other != node) {
+            for pair in [(node, other), (other, node)] {
+                self.proxies.get(&pair).expect("requires a proxied cluster").reject(rejects);
+            }
+            if rejects {
+                self.reset_connections(node, other);
+            }
+        }
+    }
+
     /// Returns the nodes that are running and neither paused nor isolated.
     pub fn reachable(&self) -> Vec<usize> {
         let flag = |list: &[bool], node: usize| list.get(node).copied().unwrap_or_default();

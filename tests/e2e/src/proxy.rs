@@ -36,6 +36,7 @@ enum ListenerState {
 #[derive(Debug)]
 struct State {
     cut: [bool; 2],
+    rejects: bool,
     listener: ListenerState,
     stopped: bool,
     forwarded_bytes: usize,
@@ -60,6 +61,7 @@ impl Proxy {
     pub fn start(port: u16, target: SocketAddr) -> Self {
         let state = State {
             cut: [false; 2],
+            rejects: false,
             listener: ListenerState::Closed,
             stopped: false,
             forwarded_bytes: 0,
@@ -80,6 +82,11 @@ impl Proxy {
     pub fn cut(&self, direction: Direction, cut: bool) {
         self.0.lock().cut[direction as usize] = cut;
         self.0.changed.notify_all();
+    }
+
+    /// Sets whether new connections are closed as soon as they are accepted.
+    pub fn reject(&self, rejects: bool) {
+        self.0.lock().rejects = rejects;
     }
 
     /// The bytes forwarded so far, in both directions.
@@ -133,6 +140,9 @@ impl Shared {
                 }
                 if state.listener == ListenerState::Closing {
                     break;
+                }
+                if state.rejects {
+                    continue;
                 }
                 drop(state);
                 let Ok(stream) = stream else { continue };

@@ -279,6 +279,25 @@ fn temporary_queue_of_an_unreachable_node_is_skipped_and_can_be_declared_again()
 }
 
 #[test]
+fn node_whose_links_are_reset_skips_no_temporary_queue() {
+    let cluster = ClusterBuilder::new().proxied().start();
+    let [mut subscriber, mut publisher] = [0, 2].map(|node| cluster.channel(node));
+    subscriber.declare_queue(1, "own", EXCLUSIVE, &table! {}).unwrap();
+    subscriber.consume(1, "own", "tag").unwrap();
+    publisher.confirm_select(1).unwrap();
+    cluster.reject_connections(2, true);
+
+    // The node accepts this publish, because its lease outlasts its links.
+    publisher.publish_to_queue(1, "own", "held").unwrap();
+    until("the lease ends", || cluster.node(2).log().contains("cannot confirm that the metadata"));
+    cluster.reject_connections(2, false);
+
+    assert_eq!(publisher.collect_confirms(1, 1).unwrap().acked(), [1]);
+    assert_eq!(discarded(&cluster, 2, "temporary_queue_skipped").unwrap_or(0), 0);
+    assert_eq!(subscriber.await_delivery(1).unwrap().text(), "held");
+}
+
+#[test]
 fn a_declaration_waits_to_learn_that_the_owner_of_its_name_is_gone() {
     let mut cluster = ClusterBuilder::new().proxied().start();
     let mut old = cluster.channel(2);
