@@ -211,6 +211,16 @@ impl Cluster {
         self.read_lease().is_valid() || self.is_only_voter()
     }
 
+    /// Returns whether this node has no links to a majority, or is still restoring its other links.
+    /// The lease can outlast the links by its whole duration.
+    ///
+    /// A voter among two cannot tell which node has failed, and assumes that it is the other one.
+    pub fn may_be_cut_off(&self) -> bool {
+        let proposer = &self.metadata_group.proposer;
+        let needs_majority = !is_in_every_majority(self.local.node, &proposer.members().0);
+        (needs_majority && !proposer.has_majority()) || self.expects_more_links()
+    }
+
     /// Waits until this node may check the login of a client. The check must use a state that is
     /// loaded *after* this call.
     ///

@@ -99,6 +99,10 @@ impl ClusterStatus for NodeClusterHandle {
         self.cluster.has_current_metadata()
     }
 
+    fn may_be_cut_off(&self) -> bool {
+        self.cluster.may_be_cut_off()
+    }
+
     fn may_consume(&self, user: &str, incarnation: u64, queue: &QueueSpec) -> bool {
         // Only the consumer's own node knows the permissions of an external user.
         if incarnation == User::EXTERNAL_INCARNATION {

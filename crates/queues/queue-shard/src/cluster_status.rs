@@ -25,6 +25,12 @@ pub trait ClusterStatus: fmt::Debug + Send + Sync + 'static {
     /// Whether this node has applied every completed change of the metadata.
     fn has_current_metadata(&self) -> bool;
 
+    /// Whether this node has no links to a majority, or is still restoring its other links. A node
+    /// that it cannot reach may then be healthy.
+    fn may_be_cut_off(&self) -> bool {
+        false
+    }
+
     /// Whether this node's metadata lets the given incarnation of `user` consume from `queue`.
     ///
     /// Checked when a consumer resumes, because its own node may have missed a revocation while it

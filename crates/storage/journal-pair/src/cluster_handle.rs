@@ -82,6 +82,10 @@ impl ClusterStatus for PairClusterHandle {
         self.inner.has_current_metadata()
     }
 
+    fn may_be_cut_off(&self) -> bool {
+        self.inner.may_be_cut_off()
+    }
+
     fn may_consume(&self, user: &str, incarnation: u64, queue: &QueueSpec) -> bool {
         self.inner.may_consume(user, incarnation, queue)
     }

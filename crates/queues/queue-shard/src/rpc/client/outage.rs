@@ -11,14 +11,16 @@ use crate::outboxes::Outboxes;
 use crate::rpc::response::Reply;
 
 /// Within this time of losing a link, a node that was paused has reconnected, and one that is cut
-/// off has lost its lease.
+/// off has lost its lease or its other links.
 const DOUBT_TIME: Millis = Millis(1000);
 
 impl QueueClient {
     /// Keeps publishes from skipping a temporary queue until `DOUBT_TIME` after this node has lost
-    /// the link to it or has lacked current metadata. Returns when to call it again.
+    /// the link to it, has been cut off or has lacked current metadata. Returns when to call it again.
     pub fn update_doubt(&mut self, cx: &mut ShardContext, is_link_lost: bool) -> Option<Timestamp> {
-        if self.destination.is_temporary && (is_link_lost || !cx.cluster.has_current_metadata()) {
+        let is_cut_off = || self.leader().is_none() && cx.cluster.may_be_cut_off();
+        let is_in_doubt = || is_link_lost || is_cut_off() || !cx.cluster.has_current_metadata();
+        if self.destination.is_temporary && is_in_doubt() {
             self.destination.doubt_until = Some(cx.now + DOUBT_TIME);
         } else if self.destination.doubt_until.take_if(|until| *until <= cx.now).is_some() {
             for pending in std::mem::take(&mut self.parked) {
