@@ -360,6 +360,26 @@ async fn a_resent_first_batch_is_applied_once() {
 }
 
 #[tokio::test]
+async fn resends_add_one_response_while_the_disk_is_stalled() {
+    let mut fixture = Fixture::with_durability(true);
+    fixture.publish(1);
+    for _ in 0..4 {
+        let commands = std::mem::take(&mut *fixture.link.commands.lock());
+        assert_eq!(commands.len(), 1);
+        for batch in commands {
+            fixture.home.on_remote_commands(&mut fixture.cx, QUEUE, batch);
+        }
+        fixture.advance(Millis(5000), true);
+    }
+    assert_eq!(fixture.cx.batch_confirms.len(), 2);
+
+    // If these responses are lost, the next resend is answered.
+    fixture.cx.batch_confirms.clear();
+    fixture.exchange();
+    assert_eq!((fixture.take_confirmed(), fixture.stored()), (vec![1], 1));
+}
+
+#[tokio::test]
 async fn commands_abandoned_after_a_disconnect_are_skipped_without_a_resend() {
     let mut fixture = Fixture::new(QUEUE);
     fixture.publish(1);
