@@ -11,7 +11,7 @@
 //! commands before that batch's number.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use client_api::request::{CreditRequest, Event};
@@ -50,6 +50,8 @@ struct Progress {
     /// The command after the last refusal, or 0. A later response covers none before it, because the
     /// refusal is discarded if it still waits for the link when the queue is deleted.
     after_refusal: u64,
+    /// The last command in the latest response to a batch of duplicates, until that is sent.
+    repeated_up_to: Weak<u64>,
 }
 
 impl RemoteClients {
@@ -130,6 +132,8 @@ struct PendingResponse {
     first: u64,
     up_to: u64,
     events: Vec<QueueEvent>,
+    /// Owns the value of [`Progress::repeated_up_to`], if all the commands were duplicates.
+    repeat: Option<Arc<u64>>,
 }
 
 impl RemoteResponse for PendingResponse {
@@ -175,7 +179,8 @@ impl ClassicQueues {
                 (batch.first, Ok(0))
             };
             let first = after_refusal.min(batch.first);
-            let mut response = PendingResponse { client, first, up_to: 0, events: Vec::new() };
+            let mut response =
+                PendingResponse { client, first, up_to: 0, events: Vec::new(), repeat: None };
             let mut needs_sync = false;
             let mut duplicates = match sequence {
                 Ok(duplicates) => duplicates,
@@ -184,6 +189,7 @@ impl ClassicQueues {
                     continue;
                 }
             };
+            let first_new = batch.first + duplicates;
             loop {
                 let number = batch.first;
                 let Some(command) = batch.next_command() else { break };
@@ -223,9 +229,18 @@ impl ClassicQueues {
                     command => self.apply_remote_command(cx, &response.client, number, command),
                 }
             }
+            let progress = self.remote_clients.progress(queue, batch.sender);
             if response.events.iter().any(|event| matches!(event, QueueEvent::Refused { .. })) {
-                self.remote_clients.progress(queue, batch.sender).after_refusal =
-                    after_refusal.max(response.up_to + 1);
+                progress.after_refusal = after_refusal.max(response.up_to + 1);
+            }
+            // Duplicates arrive until they are answered. Queue one response for them, or the
+            // responses would pile up while the disk is stalled.
+            if (1..first_new).contains(&response.up_to) {
+                let repeated = &mut progress.repeated_up_to;
+                if repeated.upgrade().is_some_and(|up_to| response.up_to <= *up_to) {
+                    continue;
+                }
+                *repeated = Arc::downgrade(response.repeat.insert(Arc::new(response.up_to)));
             }
             if response.up_to > 0 {
                 let response: Box<dyn RemoteResponse> = Box::new(response);
@@ -538,6 +553,7 @@ mod tests {
                     first: 0,
                     up_to,
                     events: Vec::new(),
+                    repeat: None,
                 })),
                 ..PendingConfirms::default()
             }
