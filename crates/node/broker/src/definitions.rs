@@ -111,8 +111,10 @@ impl DefinitionFiles {
     }
 }
 
-/// An import through the API reports what it skips. At startup nobody would read that, and consumers
-/// would wait for messages that never arrive.
+/// Fails if the definitions contain a federation upstream, which is not supported.
+///
+/// An import through the API skips the upstream and says so in its response. An import at startup has
+/// no response, so consumers would wait unnoticed for messages that never arrive.
 fn check_federation(body: &JsonObject) -> Result<(), String> {
     let mut parameters = body.get("parameters").and_then(Value::as_array).into_iter().flatten();
     match parameters.find(|parameter| parameter["component"] == "federation-upstream") {

@@ -62,7 +62,7 @@ const SHARED_TLS: &str = "AMQP, MQTT and STOMP listeners share tls.*, so use the
 #[derive(Debug, Clone, Default)]
 pub struct Host {
     pub name: String,
-    /// What follows `name` in the host's fully qualified name in `/etc/hosts`.
+    /// The host's DNS domain according to `/etc/hosts`, such as `example.com` for `mq.example.com`.
     pub domain: Option<String>,
     /// Memory of the cgroup or host, in bytes.
     pub memory: u64,

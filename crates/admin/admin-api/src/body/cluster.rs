@@ -267,6 +267,6 @@ pub struct ForgetResult {
 pub struct Retirement {
     /// Whether the node still belongs to the cluster.
     pub is_member: bool,
-    /// What was done or is awaited, for people to read.
+    /// Human-readable lines that describe the actions of this step and any that are still pending.
     pub progress: Vec<String>,
 }

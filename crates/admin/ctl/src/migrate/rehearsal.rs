@@ -58,7 +58,7 @@ pub(super) fn select(queues: &Queues, size: u16) -> Samples {
     filled.map(|(key, queue)| (key.clone(), sample(key, queue))).collect()
 }
 
-/// What a rehearsal will change on RabbitMQ, and which queues it will leave out.
+/// Returns findings that describe a rehearsal's side effects on RabbitMQ and the queues that it skips.
 pub(super) fn announce(queues: &Queues, size: u16) -> Vec<Finding> {
     let samples = select(queues, size);
     let empty = Finding::new(Level::Info, "", "rehearsal", &describe_empty(queues, samples.len()));

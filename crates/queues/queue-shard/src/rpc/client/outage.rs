@@ -1,6 +1,11 @@
-//! What outlasts the absence of a classic queue's home node (ADR 0116): the publishes of MQTT clients
-//! that await a confirm, and the consumers of stored sessions. Publishes to a temporary queue wait
-//! only until this node knows that the fault is not its own (ADR 0104).
+//! Handling of pending commands and consumers while a classic queue's home node is unreachable.
+//!
+//! Commands fail and consumers are cancelled, with these exceptions:
+//!
+//! - MQTT publishes that await a confirm, and the consumers of stored MQTT sessions, wait for the
+//!   home node to return (ADR 0116).
+//! - Publishes to a temporary queue skip it. Those that await a confirm first wait until this node
+//!   knows that it is not the one that is cut off (ADR 0104).
 
 use model::cancel::CancelReason;
 use model::time::{Millis, Timestamp};
