@@ -418,7 +418,8 @@ settings! {
         /// acknowledgement together with a publish.
         sync_delay: Duration = "20ms", millis(0, 1000);
         /// Maximum delay before consumer acknowledgements are written to the journal file. Once
-        /// written, they survive a process crash. Must not exceed journal.sync_delay.
+        /// written, they survive a process crash. Publishes without confirms to classic queues wait
+        /// as long to share a sync. Must not exceed journal.sync_delay.
         write_delay: Duration = "2ms", millis(0, 1000);
         /// Bytes per second that the background scrub reads from each journal to find damage.
         /// 0 disables the scrub, including its check for deleted and truncated files.

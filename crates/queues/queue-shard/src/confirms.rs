@@ -41,6 +41,12 @@ impl PendingConfirms {
         }
     }
 
+    /// Whether anyone waits for the outcome.
+    pub fn has_recipients(&self) -> bool {
+        !(self.confirms.is_empty() && self.fanouts.is_empty() && self.receipts.is_empty())
+            || self.response.is_some()
+    }
+
     /// Reports success to all recipients and releases the in-flight bytes.
     pub fn send(self) {
         for fanout in &self.fanouts {

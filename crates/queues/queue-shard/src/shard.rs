@@ -228,11 +228,7 @@ impl Shard {
                 Command::Stop { reply_tx } => self.stop_reply = Some(reply_tx),
             }
         }
-        if pending.bytes > 0
-            || !pending.confirms.is_empty()
-            || !pending.fanouts.is_empty()
-            || !pending.receipts.is_empty()
-        {
+        if pending.bytes > 0 || pending.has_recipients() {
             self.cx.batch_confirms.push((pending, needs_sync));
         }
     }
@@ -328,7 +324,12 @@ impl Shard {
         if !self.cx.ops.is_empty() {
             tracing::trace!(target: "message_path", "journal");
             let next = Vec::with_capacity(self.cx.ops.len().min(1024));
-            lsn = self.cx.journal.submit(std::mem::replace(&mut self.cx.ops, next));
+            let ops = std::mem::replace(&mut self.cx.ops, next);
+            lsn = if self.has_only_unconfirmed_publishes() {
+                self.cx.journal.submit_deferred(ops)
+            } else {
+                self.cx.journal.submit(ops)
+            };
             self.submitted_lsn = lsn;
         }
         self.replies.extend(self.cx.batch_replies.drain(..).map(|it| (self.submitted_lsn, it)));
@@ -348,6 +349,14 @@ impl Shard {
                 self.confirms.send_or_defer(pending);
             }
         }
+    }
+
+    /// Whether this batch has publishes, and no sender waits for them or for a reply.
+    fn has_only_unconfirmed_publishes(&self) -> bool {
+        let ShardContext { batch_confirms, batch_replies, .. } = &self.cx;
+        !batch_confirms.is_empty()
+            && batch_confirms.iter().all(|(pending, _)| !pending.has_recipients())
+            && batch_replies.is_empty()
     }
 
     /// Sends the confirms covered by the durable watermark, then evicts bodies if the cache is over

@@ -134,7 +134,13 @@ impl Journal {
     /// # Panics
     /// Panics if a payload is not smaller than [`Op::MAX_PAYLOAD_BYTES`].
     pub fn submit(&self, ops: Vec<Op>) -> Lsn {
-        self.shared.submit_queue.submit(ops)
+        self.shared.submit_queue.submit(ops, false)
+    }
+
+    /// Like [`Journal::submit`], for operations that nobody waits for. Small puts wait up to
+    /// [`Options::write_delay`], so that they share a sync.
+    pub fn submit_deferred(&self, ops: Vec<Op>) -> Lsn {
+        self.shared.submit_queue.submit(ops, true)
     }
 
     /// The durable watermark: all operations up to this LSN are on disk.
