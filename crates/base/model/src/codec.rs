@@ -64,7 +64,7 @@ pub fn take<T: DeserializeOwned>(bytes: &mut Bytes) -> Result<T, DecodeError> {
 ///
 /// # Errors
 /// Fails if the input is truncated, invalid or too long.
-pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
+pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, DecodeError> {
     match postcard::take_from_bytes(bytes)? {
         (value, []) => Ok(value),
         _ => Err(DecodeError("trailing bytes")),

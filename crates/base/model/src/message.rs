@@ -228,6 +228,18 @@ impl Message {
         Self::from_decoded(bytes, spans, dead_lettered)
     }
 
+    /// Decodes the derived encoding, which must take all of `bytes`. Unlike
+    /// [`codec::decode_shared`], it keeps `bytes` as the buffer, without touching a reference count.
+    pub fn decode_fields(bytes: Bytes) -> Result<Self, DecodeError> {
+        let Fields { format: Format::Amqp091, dead_lettered, route, properties, body } =
+            codec::decode(&bytes)?;
+        let spans = [route, properties, body].map(|part| {
+            let start = part.as_ptr().addr() - bytes.as_ptr().addr();
+            start..start + part.len()
+        });
+        Self::from_decoded(bytes, spans, dead_lettered)
+    }
+
     fn from_decoded(
         buffer: Bytes,
         [route, properties, body]: [Range<usize>; 3],

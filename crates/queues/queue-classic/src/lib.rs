@@ -145,11 +145,11 @@ impl ClassicQueue {
             restored: enqueue.restored,
         };
         let command = if enqueue.is_expendable {
-            CoreCommand::EnqueueExpendable
+            CoreCommand::EnqueueExpendable(entry)
         } else {
-            CoreCommand::Enqueue
+            CoreCommand::Enqueue(entry)
         };
-        let reply = self.state_machine.apply(cx.now, command(entry), &mut cx.effects);
+        let reply = self.state_machine.apply(cx.now, command, &mut cx.effects);
         let accepted = reply != CoreReply::Rejected;
         self.stats.counters.refused += u64::from(!accepted);
         // With `reject-publish-dlx`, a refused message is stored as a pending dead letter.

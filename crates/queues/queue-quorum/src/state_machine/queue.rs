@@ -223,9 +223,11 @@ impl MessageStore for QueueStore {
     }
 
     fn publish(&mut self, cx: &mut Context<'_>, seq: Seq, publish: PublishedMessage) -> Published {
-        let is_expendable = publish.admission == Admission::Expendable;
-        let command = if is_expendable { Command::EnqueueExpendable } else { Command::Enqueue };
-        let enqueue = command(new_message(&self.queue, seq, &publish));
+        let message = new_message(&self.queue, seq, &publish);
+        let enqueue = match publish.admission {
+            Admission::Expendable => Command::EnqueueExpendable(message),
+            Admission::Normal | Admission::Moved => Command::Enqueue(message),
+        };
         let result = if self.queue.apply(cx.now, enqueue, &mut self.effects) == CoreReply::Rejected
         {
             Published::Refused

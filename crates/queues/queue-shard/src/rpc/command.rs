@@ -495,12 +495,25 @@ impl QueueCommand {
 
     /// Decodes a command whose length prefix has been removed. A message shares `bytes`.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        // The codec also accepts a padded variant index, which would hide the kind from the
-        // functions that read only the first byte.
-        if bytes.first().is_some_and(|kind| *kind >= 0x80) {
-            return Err(codec::UNKNOWN_VALUE);
+        match bytes.first() {
+            Some(&PUBLISH_KIND) => PublishedMessage::decode(bytes).map(Self::Publish),
+            // The codec also accepts a padded variant index, which would hide the kind from the
+            // functions that read only the first byte.
+            Some(0x80..) => Err(codec::UNKNOWN_VALUE),
+            _ => codec::decode_shared(bytes),
         }
-        codec::decode_shared(bytes)
+    }
+}
+
+impl PublishedMessage {
+    /// Decodes a publish command. Every replica does so for every message, and the derived code for
+    /// a whole [`QueueCommand`] is much slower.
+    fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
+        bytes.advance(1);
+        let (persistent, priority, ttl, restored, is_forwarded, admission) =
+            codec::take(&mut bytes)?;
+        let message = Message::decode_fields(bytes)?;
+        Ok(Self { persistent, priority, ttl, restored, is_forwarded, admission, message })
     }
 }
 
