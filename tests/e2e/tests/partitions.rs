@@ -280,7 +280,7 @@ fn temporary_queue_of_an_unreachable_node_is_skipped_and_can_be_declared_again()
 
 #[test]
 fn node_whose_links_are_reset_skips_no_temporary_queue() {
-    let cluster = ClusterBuilder::new().proxied().start();
+    let mut cluster = ClusterBuilder::new().proxied().start();
     let [mut subscriber, mut publisher] = [0, 2].map(|node| cluster.channel(node));
     subscriber.declare_queue(1, "own", EXCLUSIVE, &table! {}).unwrap();
     subscriber.consume(1, "own", "tag").unwrap();
