@@ -50,7 +50,8 @@ struct Progress {
     /// The command after the last refusal, or 0. A later response covers none before it, because the
     /// refusal is discarded if it still waits for the link when the queue is deleted.
     after_refusal: u64,
-    /// The last command in the latest response to a batch of duplicates, until that is sent.
+    /// The last command in the latest response to a batch of duplicates. The pointer expires when
+    /// that response is sent or dropped.
     repeated_up_to: Weak<u64>,
 }
 

@@ -7,7 +7,7 @@ use client_api::request::{ChannelId, Event};
 use journal::op::Lsn;
 
 use crate::command::ConfirmTarget;
-use crate::connection_handle::{ConnectionHandle, FanoutConfirm};
+use crate::connection_handle::{ConnectionHandle, FanoutConfirm, REDUCED_WINDOW};
 use crate::forwarder::ForwardReceipt;
 
 /// A cumulative response to the commands of another node.
@@ -42,9 +42,16 @@ impl PendingConfirms {
     }
 
     /// Whether anyone waits for the outcome.
-    pub fn has_recipients(&self) -> bool {
+    pub(crate) fn has_recipients(&self) -> bool {
         !(self.confirms.is_empty() && self.fanouts.is_empty() && self.receipts.is_empty())
             || self.response.is_some()
+    }
+
+    /// Whether a later sync would delay nobody. A publisher without confirms waits only when its
+    /// window is full.
+    pub(crate) fn can_wait(&self) -> bool {
+        let has_room = |it: &Arc<ConnectionHandle>| it.in_flight.bytes() < REDUCED_WINDOW / 2;
+        !self.has_recipients() && self.connection.as_ref().is_some_and(has_room)
     }
 
     /// Reports success to all recipients and releases the in-flight bytes.
@@ -107,5 +114,35 @@ impl ConfirmQueue {
             Some(&(lsn, _)) if pending.response.is_some() => self.push(lsn, pending),
             _ => pending.send(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use client_api::mailbox::Mailbox;
+    use model::id::ConnectionId;
+
+    use super::*;
+    use crate::connection_handle::InFlightBytes;
+    use crate::event_sink::EventSink;
+
+    #[test]
+    fn only_publishes_without_confirms_and_with_room_in_the_window_can_wait() {
+        let connection = Arc::new(ConnectionHandle {
+            id: ConnectionId(1),
+            sink: EventSink::new(Mailbox::new()),
+            totals: Arc::default(),
+            in_flight: InFlightBytes::default(),
+            is_shovel: false.into(),
+            is_mqtt: false,
+            is_will: false,
+        });
+        let pending =
+            || PendingConfirms { connection: Some(Arc::clone(&connection)), ..Default::default() };
+        assert!(pending().can_wait());
+        assert!(!PendingConfirms { confirms: vec![(1, 1)], ..pending() }.can_wait());
+        assert!(!PendingConfirms::default().can_wait(), "the sender is not a local connection");
+        connection.in_flight.add(REDUCED_WINDOW / 2);
+        assert!(!pending().can_wait());
     }
 }

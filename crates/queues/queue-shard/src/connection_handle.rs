@@ -19,7 +19,7 @@ use crate::totals::Totals;
 /// The number of full publish windows that a virtual host may have in flight on one node.
 const WINDOWS_PER_VHOST: usize = 4;
 /// The publish window of each connection beyond that, in bytes.
-const REDUCED_WINDOW: usize = 32 << 10;
+pub(crate) const REDUCED_WINDOW: usize = 32 << 10;
 
 /// The part of a connection that is shared with the shards.
 #[derive(Debug)]

@@ -325,7 +325,7 @@ impl Shard {
             tracing::trace!(target: "message_path", "journal");
             let next = Vec::with_capacity(self.cx.ops.len().min(1024));
             let ops = std::mem::replace(&mut self.cx.ops, next);
-            lsn = if self.has_only_unconfirmed_publishes() {
+            lsn = if self.may_defer_write() {
                 self.cx.journal.submit_deferred(ops)
             } else {
                 self.cx.journal.submit(ops)
@@ -352,10 +352,10 @@ impl Shard {
     }
 
     /// Whether this batch has publishes, and no sender waits for them or for a reply.
-    fn has_only_unconfirmed_publishes(&self) -> bool {
+    fn may_defer_write(&self) -> bool {
         let ShardContext { batch_confirms, batch_replies, .. } = &self.cx;
         !batch_confirms.is_empty()
-            && batch_confirms.iter().all(|(pending, _)| !pending.has_recipients())
+            && batch_confirms.iter().all(|(pending, _)| pending.can_wait())
             && batch_replies.is_empty()
     }
 

@@ -161,7 +161,8 @@ impl Gateway {
         let outcome = loop {
             let old = self.cx.router.state().client_claim(&claim.vhost, &client_id).cloned();
             held.claim = old.as_ref().map_or_else(|| claim.clone(), |it| it.closed_by(claim.owner));
-            let fence = old.filter(|it| it.will.is_some()).map(Arc::unwrap_or_clone);
+            let fence = old.filter(|it| it.will.is_some());
+            let fence = fence.map(|it| ClientClaim { will: None, ..ClientClaim::clone(&it) });
             match self.change_fenced(Command::ClaimClientId(new.clone()), fence).await {
                 Err(error) if error.code == code::CONNECTION_FORCED => {}
                 result => break result?,

@@ -8,8 +8,9 @@
 //!    not yet scanned                 ────────►   puts are skipped: a later scan finds them
 //! ```
 //!
-//! The backup must receive the sequence numbers of a keyspace in ascending order, so each queue is
-//! copied in chunks, oldest message first. Records put in the meantime are found by a later scan.
+//! Apart from late puts, the backup must receive the sequence numbers of a keyspace in ascending
+//! order, so each queue is copied in chunks, oldest message first.
+//! Records put in the meantime are found by a later scan.
 //! Records put after the last scan are deferred until the last chunk is sent. From then on the
 //! keyspace is live: all its operations are forwarded.
 //!

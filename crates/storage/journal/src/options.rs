@@ -32,8 +32,8 @@ pub struct Options {
     /// Maximum time before releases and metadata updates are synced, unless a put triggers an
     /// earlier sync. Default: 20 ms. At most 1 s.
     pub sync_delay: Duration,
-    /// Maximum time before releases and metadata updates are written to the page cache, where they
-    /// survive a process crash. Default: 2 ms. At most `sync_delay`.
+    /// Maximum time before releases, metadata updates and deferred puts are written to the page cache,
+    /// where they survive a process crash. Default: 2 ms. At most `sync_delay`.
     pub write_delay: Duration,
     /// Average read rate of a scrub pass, in bytes per second. Default: 8 MiB. 0 disables the scrub.
     pub scrub_rate: u64,

@@ -7,9 +7,6 @@ use parking_lot::{Condvar, Mutex};
 use crate::op::{Lsn, Op};
 use crate::segment_worker::JobResult;
 
-/// Deferred puts are written at once from this total size on, so that they do not slow a flood.
-const MAX_DEFERRED_BYTES: usize = 64 << 10;
-
 /// Passes operations and the segment worker's job results to the writer, and wakes the writer when
 /// needed.
 #[derive(Debug, Default)]
@@ -77,7 +74,7 @@ impl SubmitQueue {
         pending.batches.push(ops);
         pending.bytes += bytes;
         // The writer was already notified of earlier input. Wake it only if its deadline changes.
-        let should_wake = if urgent && (!may_defer || pending.bytes >= MAX_DEFERRED_BYTES) {
+        let should_wake = if urgent && !may_defer {
             !std::mem::replace(&mut pending.urgent, true)
         } else if pending.deferred_since.is_none() {
             pending.deferred_since = Some(Instant::now());
@@ -170,31 +167,5 @@ impl SubmitQueue {
         pending.urgent = false;
         pending.deferred_since = None;
         callback(&mut pending)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use model::id::{KeyspaceId, Seq};
-
-    use super::*;
-    use crate::op::{Payload, PutClass, RecordMeta};
-
-    fn put(bytes: usize) -> Vec<Op> {
-        let (keyspace, seq, meta) = (KeyspaceId(1), Seq(1), RecordMeta::default());
-        let payload = Payload::Bytes(vec![0; bytes].into());
-        vec![Op::Put { keyspace, seq, meta, payload, class: PutClass::Bulk }]
-    }
-
-    #[test]
-    fn deferred_puts_wait_until_they_are_large_or_another_put_is_awaited() {
-        for (bytes, may_defer) in [(1, false), (MAX_DEFERRED_BYTES, true)] {
-            let queue = SubmitQueue::default();
-            queue.submit(put(1), true);
-            assert!(queue.pending.lock().deferred_since.is_some());
-            assert!(!queue.pending.lock().urgent);
-            queue.submit(put(bytes), may_defer);
-            assert!(queue.pending.lock().urgent);
-        }
     }
 }

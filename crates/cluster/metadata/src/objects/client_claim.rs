@@ -35,7 +35,8 @@ impl ClientClaim {
         self.will.as_ref().is_some_and(|will| will.keep_alive_secs.is_none())
     }
 
-    /// The claim that `owner` releases to put back this will. Its user still authorises the will.
+    /// This claim, closed, under another `owner`. Releasing a claim that has a will stores it, so
+    /// releasing the result restores this will, with the user whose permissions apply to it.
     #[must_use]
     pub fn closed_by(&self, owner: ConnectionId) -> Self {
         let close = |it: &StoredWill| StoredWill { keep_alive_secs: None, ..it.clone() };
