@@ -230,13 +230,14 @@ impl Message {
 
     /// Decodes the derived encoding, which must take all of `bytes`. Unlike
     /// [`codec::decode_shared`], it keeps `bytes` as the buffer, without touching a reference count.
-    pub fn decode_fields(bytes: Bytes) -> Result<Self, DecodeError> {
+    pub fn decode_fields(mut bytes: Bytes) -> Result<Self, DecodeError> {
         let Fields { format: Format::Amqp091, dead_lettered, route, properties, body } =
             codec::decode(&bytes)?;
         let spans = [route, properties, body].map(|part| {
-            let start = part.as_ptr().addr() - bytes.as_ptr().addr();
+            let start = part.as_ptr().addr() - route.as_ptr().addr();
             start..start + part.len()
         });
+        bytes.advance(bytes.len() - spans[2].end);
         Self::from_decoded(bytes, spans, dead_lettered)
     }
 
