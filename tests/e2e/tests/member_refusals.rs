@@ -348,12 +348,12 @@ pub(crate) fn refusal_cases() -> Vec<RefusalCase> {
             "queues/quorum/%2F/q/replicas/delete",
             node("leveret@n1"),
             503,
-            "1 of the 2 remaining members are running, which is not a majority; use force to \
-             remove the member anyway",
+            "1 of the 2 remaining members are running, which is not a majority; start the others \
+             first, because with force the queue is unavailable until then",
             &["delete_member", "q", "leveret@n1"],
             69,
-            "1 of the 2 remaining members are running, which is not a majority; use force to \
-             remove the member anyway",
+            "1 of the 2 remaining members are running, which is not a majority; start the others \
+             first, because with force the queue is unavailable until then",
         ),
         case(
             "POST",
@@ -491,7 +491,8 @@ pub(crate) fn bulk_cases() -> Vec<BulkCase> {
                     "q",
                     3,
                     "error: 1 of the 2 remaining members are running, which is not a majority; \
-                     use force to remove the member anyway"
+                     start the others first, because with force the queue is unavailable \
+                     until then"
                 ]
             ]),
         },

@@ -40,8 +40,8 @@ pub enum MemberError {
     LastMember,
     /// Too few of the remaining voters are running.
     #[error(
-        "{running} of the {voters} remaining members are running, which is not a majority; use \
-         force to remove the member anyway"
+        "{running} of the {voters} remaining members are running, which is not a majority; start \
+         the others first, because with force the queue is unavailable until then"
     )]
     WouldLoseQuorum { running: usize, voters: usize },
     /// Too few members are running for any change.

@@ -113,7 +113,13 @@ impl Endpoint {
             ureq::Error::Timeout(_) => Exit::Timeout,
             _ => Exit::Unavailable,
         };
-        let mut lines = vec![format!("unable to reach the node at {self}: {error}")];
+        let mut lines = vec![match error {
+            ureq::Error::Timeout(ureq::Timeout::PerRead) => format!(
+                "the node at {self} did not respond in time; the operation may still complete, so \
+                 check its result or raise --timeout"
+            ),
+            _ => format!("unable to reach the node at {self}: {error}"),
+        }];
         if let Self::Url { skipped_socket: Some(problem), .. } = self {
             lines.push(problem.clone());
         }

@@ -83,8 +83,8 @@ async fn adding_and_removing_a_member_is_idempotent() {
     }
     let refused = api.delete_with_body(DELETE_PATH, body.clone()).await;
     assert_eq!(refused.status, 503);
-    let reason = "0 of the 1 remaining members are running, which is not a majority; use force to remove \
-         the member anyway";
+    let reason = "0 of the 1 remaining members are running, which is not a majority; start the others \
+         first, because with force the queue is unavailable until then";
     assert_eq!(refused.json, json!({"error": "service_unavailable", "reason": reason}));
     let forced = json!({"node": "leveret@second", "force": true});
     for _ in 0..2 {
