@@ -47,7 +47,7 @@ impl PendingConfirms {
             || self.response.is_some()
     }
 
-    /// Whether a later sync would delay nobody. A publisher without confirms waits only when its
+    /// Whether the sync may be deferred. A publisher without confirms waits only when its
     /// window is full.
     pub(crate) fn can_wait(&self) -> bool {
         let has_room = |it: &Arc<ConnectionHandle>| it.in_flight.bytes() < REDUCED_WINDOW / 2;

@@ -13,7 +13,7 @@ pub trait ShardStorage: JournalHandle + fmt::Debug {
     /// Returns the durable watermark.
     fn durable(&self) -> Lsn;
 
-    /// Submits operations that nobody waits for; see [`Journal::submit_deferred`].
+    /// Submits operations that no client waits for; see [`Journal::submit_deferred`].
     fn submit_deferred(&self, ops: Vec<Op>) -> Lsn {
         self.submit(ops)
     }

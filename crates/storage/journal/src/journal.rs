@@ -137,7 +137,7 @@ impl Journal {
         self.shared.submit_queue.submit(ops, false)
     }
 
-    /// Like [`Journal::submit`], for operations that nobody waits for. Puts wait up to
+    /// Like [`Journal::submit`], for operations that no client waits for. Puts wait up to
     /// [`Options::write_delay`], so that they share a sync.
     pub fn submit_deferred(&self, ops: Vec<Op>) -> Lsn {
         self.shared.submit_queue.submit(ops, true)

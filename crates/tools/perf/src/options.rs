@@ -183,7 +183,7 @@ impl Options {
         }
     }
 
-    /// What each consumer repeats instead of receiving messages.
+    /// The operation that each consumer repeats instead of receiving messages.
     pub fn operation(&self) -> Option<Operation> {
         self.repeat.or(self.churn.then_some(Operation::Churn))
     }

@@ -25,7 +25,7 @@ const DIRECT_REPLY_TO: &str = "amq.rabbitmq.reply-to";
 const BACKLOG: u64 = 20_000;
 const BACKLOG_BATCH: u64 = 500;
 
-/// What a client repeats.
+/// A short operation that a client repeats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Operation {
     /// Connect, declare the existing queue, publish a message and close
