@@ -468,14 +468,23 @@ impl admin_api::AdminApi for AdminBackend {
 
     fn wait_for_settings(&self, queue: QueueId) -> Answer<'_, ()> {
         Box::pin(async move {
-            // A node posts new settings to its shards before it reports them as applied, so they
-            // precede the probe.
-            let behind = self.node.cluster.nodes_behind().await;
-            if browse::probe(&self.node, queue).await.is_none() {
-                return Ok(());
-            }
-            let server = browse::find_server(&self.node, queue, false).await;
-            let Some(server) = server.filter(|node| behind.contains(node)) else { return Ok(()) };
+            /// Each attempt waits up to half a second, which a busy node can exceed.
+            const ATTEMPTS: u32 = 10;
+            let mut attempt = 1;
+            let server = loop {
+                // A node posts new settings to its shards before it reports them as applied, so
+                // they precede the probe.
+                let behind = self.node.cluster.nodes_behind().await;
+                if browse::probe(&self.node, queue).await.is_none() {
+                    return Ok(());
+                }
+                let server = browse::find_server(&self.node, queue, false).await;
+                match server.filter(|node| behind.contains(node)) {
+                    None => return Ok(()),
+                    Some(server) if attempt == ATTEMPTS => break server,
+                    Some(_) => attempt += 1,
+                }
+            };
             Err(Refusal::unavailable(format!(
                 "the change is stored, but node '{}', which serves the queue, has not applied it \
                  yet; repeat the request to check again",
