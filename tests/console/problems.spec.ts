@@ -27,6 +27,10 @@ test("a killed node is reported until it returns", async ({ ui, page, cluster, a
   await ui.audit();
   await problem.getByRole("link", { name: "Read the manual" }).click();
   await expect(page.getByRole("heading", { level: 1 })).toContainText("Replace");
+  await page.getByRole("link", { name: "Manual", exact: true }).click();
+  await page.getByRole("link", { name: "How a message travels" }).click();
+  // An image that is missing or that the Content-Security-Policy blocks has no natural width.
+  await expect(page.getByRole("img", { name: /exchange/ })).toHaveJSProperty("naturalWidth", 760);
   await ui.open("queues?q=replicated");
   await expect(ui.rows("queues")).toContainText("Degraded");
   await ui.open("warnings?q=lost+connection");

@@ -43,7 +43,13 @@ function render(page, pages, stylesheet) {
       if (file && !pages.includes(posix.join(directory, file))) return label;
       return `<a href="${href.replace(/\.md\b/, ".html")}">${label}</a>`;
     },
-    image: () => "",
+    // Drawings are embedded in the page. Screenshots are left out, because they would enlarge the
+    // binary only to show the console that the reader already has.
+    image({ href, text }) {
+      if (!href.endsWith(".svg")) return "";
+      const data = Buffer.from(read(href)).toString("base64");
+      return `<img src="data:image/svg+xml;base64,${data}" alt="${text.replaceAll('"', "&quot;")}">`;
+    },
   };
   const root = posix.relative(posix.join("/docs", directory), "/");
   return `<!doctype html>
