@@ -3,7 +3,7 @@ SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
 .PHONY: help deps build-deps console broker run cluster demo build check fix test console-test test-full proptest sim mutations activation-check acceptance chaos upgrade-test golden bench bench-scale fuzz api-fuzz doc image docker-test clean
-.PHONY: bench-work-queues book deb deb-test chart-test e2e-full release-check
+.PHONY: bench-work-queues book deb deb-test chart-test e2e-full examples-test release-check
 
 scripts := crates/tools/xtask/scripts
 console := crates/admin/management/console
@@ -11,7 +11,7 @@ console_packages := $(console)/node_modules/.package-lock.json
 console_tests := tests/console
 console_test_packages := $(console_tests)/node_modules/.package-lock.json
 # Directories are listed so that deleting a source file also triggers a build.
-console_sources := $(filter-out %.rs %.toml,$(wildcard $(console)/*.*)) $(shell find $(console)/src ! -name '*.rs') $(wildcard docs/*.md docs/runbooks/*.md) config/leveret.toml
+console_sources := $(filter-out %.rs %.toml,$(wildcard $(console)/*.*)) $(shell find $(console)/src ! -name '*.rs') $(wildcard docs/*.md docs/runbooks/*.md docs/images/*.svg) config/leveret.toml
 target := $(abspath $(or $(CARGO_TARGET_DIR),target))
 
 everyday := run test check fix cluster demo build
@@ -77,6 +77,11 @@ test: deps console $(console_test_packages) ## run all tests, or some: make test
 
 console-test: deps $(if $(LEVERET_BIN),,broker) $(console_test_packages) ## test the web console in Chromium: make console-test ARGS='-g replay'
 	cd $(console_tests) && LEVERET_BIN=$(abspath $(or $(LEVERET_BIN),$(target)/debug/leveret)) npm test -- $(ARGS)
+
+examples-test: $(if $(LEVERET_BIN),,broker) ## run the Java and Go workers of docs/developers.md; installs their Debian packages
+	$(scripts)/apt-install.sh default-jdk-headless librabbitmq-client-java golang-go golang-github-rabbitmq-amqp091-go-dev
+	python=$$($(scripts)/python.sh); \
+		for language in java go; do "$$python" tests/python/workers.py $(or $(LEVERET_BIN),$(target)/debug/leveret) $$language; done
 
 test-full: proptest console-test e2e-full ## run the property tests with fresh seeds, all browser tests, and the end-to-end tests at full scale
 

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use e2e::broker::Broker;
-use e2e::node::NodeBuilder;
+use e2e::node::{NodeBuilder, free_port};
 use e2e::wait;
 use futures_util::StreamExt;
 use lapin::message::Delivery;
@@ -94,53 +94,69 @@ fn body(delivery: &Delivery) -> &str {
     std::str::from_utf8(&delivery.data).expect("text")
 }
 
-/// Returns the code block in `language` of the manual's page for application developers.
-fn manual_example(language: &str) -> &'static str {
+/// Runs the publisher and the worker in `language` of `docs/developers.md`. The script starts and
+/// kills its own node.
+fn check_manual_worker(language: &str) {
+    let status = Command::new(e2e::node::python())
+        .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../python/workers.py"))
+        .arg(e2e::node::binary())
+        .arg(language)
+        .args([free_port(), free_port(), free_port()].map(|port| port.to_string()))
+        .status()
+        .expect("failed to run python");
+    assert!(status.success(), "the script failed; see its output");
+}
+
+#[test]
+fn pika_worker_of_the_manual_reconnects() {
+    check_manual_worker("python");
+}
+
+#[test]
+fn amqplib_worker_of_the_manual_reconnects() {
+    check_manual_worker("js");
+}
+
+#[test]
+fn lapin_worker_of_the_manual_reconnects() {
+    let code_block = concat!("```rust\n", include_str!("client_interop/example.rs"), "```\n");
     let page = include_str!("../../../docs/developers.md");
-    let fence = format!("```{language}\n");
-    let (_, rest) = page.split_once(fence.as_str()).expect("the page lacks the example");
-    rest.split_once("```").expect("the code block is not closed").0
-}
+    assert!(page.contains(code_block), "docs/developers.md differs from example.rs");
 
-/// Waits until the message of an example has been acknowledged.
-fn await_example_acknowledged(broker: &Broker) {
-    wait::until("the quorum queue is empty", || {
-        let queue = broker.api.get_json(&broker.queue_path("tasks"));
-        queue["type"] == "quorum" && queue["messages"] == 0
-    });
-}
+    let Some(mut broker) = Broker::start_local(NodeBuilder::new()) else { return };
+    let runtime = tokio::runtime::Runtime::new().expect("failed to create a runtime");
+    let (sender, processed) = std::sync::mpsc::channel();
+    let check_processes = |broker: &Broker, task: &str| {
+        let queue = || broker.api.get(&broker.queue_path("tasks")).json();
+        wait::until("the worker consumes", || queue()["consumers"] == 1);
+        runtime.block_on(async {
+            let connection = connect(broker).await;
+            let channel = connection.create_channel().await.unwrap();
+            channel.confirm_select(ConfirmSelectOptions::default()).await.unwrap();
+            let confirmation = publish(&channel, "", "tasks", persistent(), task).await;
+            assert_eq!(confirmation, Confirmation::Ack(None));
+            connection.close(200, "OK".into()).await.unwrap();
+        });
+        // An earlier task may be redelivered first.
+        wait::until("the worker processes the task", || {
+            processed.try_iter().any(|body: Vec<u8>| body == task.as_bytes())
+        });
+        wait::until("the task is acknowledged", || queue()["messages"] == 0);
+    };
 
-/// Runs the example in `language` by passing its code as the last argument of `interpreter`.
-fn run_manual_example(language: &str, interpreter: &mut Command) {
-    let broker = Broker::start();
-    interpreter.arg(manual_example(language)).env("AMQP_URL", uri(&broker));
-    let output = interpreter.output().expect("failed to run the interpreter; run `make deps`");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    assert_eq!(String::from_utf8_lossy(&output.stdout), "task 1\n");
-    await_example_acknowledged(&broker);
-}
+    broker.node().kill();
+    runtime.spawn(example::run_worker(uri(&broker), move |body| {
+        sender.send(body.to_vec()).expect("the test has ended");
+    }));
+    broker.node().start();
+    check_processes(&broker, "after a refused connection");
 
-#[test]
-fn pika_example_of_the_manual() {
-    run_manual_example("python", Command::new(e2e::node::python()).arg("-c"));
-}
+    broker.node().kill_and_restart();
+    check_processes(&broker, "after a lost connection");
 
-#[test]
-fn amqplib_example_of_the_manual() {
-    // `make test` installs amqplib with the packages of the console tests.
-    let packages = concat!(env!("CARGO_MANIFEST_DIR"), "/../console");
-    let mut node = Command::new("node");
-    run_manual_example("js", node.current_dir(packages).args(["--input-type=module", "--eval"]));
-}
-
-#[test]
-fn lapin_example_of_the_manual() {
-    assert_eq!(manual_example("rust"), include_str!("client_interop/example.rs"));
-    let broker = Broker::start();
-    run_with_timeout(async {
-        assert_eq!(example::send_and_receive(&uri(&broker)).await.unwrap(), b"task 1");
-    });
-    await_example_acknowledged(&broker);
+    broker.api.delete(&broker.queue_path("tasks"));
+    check_processes(&broker, "after a cancelled consumer");
+    runtime.shutdown_background();
 }
 
 /// Runs one part of the script that follows `docs/work-queues.md`.

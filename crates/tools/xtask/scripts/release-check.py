@@ -26,6 +26,7 @@ OVERRIDES = re.compile(r"MAKE.*|MFLAGS|ONLY|ARGS|CRATE|SEED|SCALE|STAGE|MINUTES|
 
 # A prerequisite is a command that must succeed, and the reason to report if it fails.
 AS_ROOT = ("[ $(id -u) = 0 ] && unshare --mount --net true", "needs root and namespaces")
+APT = ("apt-get --version && { [ $(id -u) = 0 ] || sudo -n true; }", "needs apt-get, and root or sudo")
 DOCKER = ("docker version", "needs a Docker engine")
 REGISTRY = ("docker pull debian:bookworm-slim", "cannot pull base images")
 MICROMAMBA = ("micromamba --version", "needs micromamba")
@@ -41,6 +42,7 @@ def checks(revision):
     yield "book", [], ["make book"]
     for target in ("test", "proptest", "console-test", "build", "e2e-full", "activation-check", "api-fuzz"):
         yield target, [], [f"make {target}"]
+    yield "examples-test", [APT], ["make examples-test"]
     yield "deb-test", [AS_ROOT], ["make deb-test"]
     yield "chart-test", [AS_ROOT, MICROMAMBA], ["make chart-test KUBECONFIG="]
     binaries = "LEVERET_BIN_DIR=${CARGO_TARGET_DIR:-target}/release"
