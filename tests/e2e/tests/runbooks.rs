@@ -73,6 +73,13 @@ fn every_runbook_has_a_test() {
             for step in Runbook::open(&file).pending() {
                 assert!(test.contains(&format!("follow(\"{step}\"")), "untested step: {step}");
             }
+        } else if file == "damaged-nodes.md" {
+            // This page repeats the commands of two runbooks that are executed.
+            let read = |name: &str| fs::read_to_string(format!("{DIRECTORY}/{name}")).unwrap();
+            let tested = [read("lost-majority.md"), read("lost-queue.md")].concat();
+            for block in read(&file).split("```").skip(1).step_by(2) {
+                assert!(tested.contains(block), "untested commands in {file}: {block}");
+            }
         } else {
             let call = format!("follow(\"{file}\"");
             assert!(include_str!("runbooks.rs").contains(&call), "untested runbook: {file}");
@@ -167,8 +174,8 @@ fn damaged_node_is_repaired_or_rebuilt() {
 
 #[test]
 fn queue_and_cluster_are_recovered_from_one_survivor() {
-    follow("lost-majority.md", |runbook| {
-        let mut cluster = ClusterBuilder::new().set("cluster.name", "shop").start();
+    let mut cluster = ClusterBuilder::new().set("cluster.name", "shop").start();
+    follow("lost-queue.md", |runbook| {
         let arguments = table! { "x-queue-type" => "quorum", "x-quorum-initial-group-size" => 1 };
         cluster.channel(0).declare_queue(1, "q", DURABLE, &arguments).unwrap();
         fill(&cluster, 0, "q", 10);
@@ -187,7 +194,9 @@ fn queue_and_cluster_are_recovered_from_one_survivor() {
         cluster.start(1);
         runbook.run("Restore redundancy");
         await_three_voters(&cluster, "q");
+    });
 
+    follow("lost-majority.md", |runbook| {
         for node in [1, 2] {
             cluster.kill(node);
             cluster.node(node).wipe();

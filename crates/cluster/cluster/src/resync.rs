@@ -152,7 +152,7 @@ async fn retry<F: Future<Output = Result<(), String>>>(step: impl Fn() -> F) {
                 %reason,
                 "{STATUS_MESSAGE}; start the other nodes, or if the intact nodes are not a \
                  majority, use `leveret recover-metadata` as in 'Recover from damaged nodes' in \
-                 docs/runbooks/lost-majority.md"
+                 docs/runbooks/damaged-nodes.md"
             );
         }
         tokio::time::sleep(RETRY_INTERVAL).await;

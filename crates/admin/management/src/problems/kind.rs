@@ -131,7 +131,8 @@ impl ProblemKind {
             | Self::QueueMemberDown
             | Self::QueueMemberLagging => "clustering.html",
             Self::ClockSkew | Self::ClockChanged => "clocks.html",
-            Self::MetadataNoMajority | Self::QueueNoMajority => "runbooks/lost-majority.html",
+            Self::MetadataNoMajority => "runbooks/lost-majority.html",
+            Self::QueueNoMajority => "runbooks/lost-queue.html",
             Self::DiskStalled | Self::JournalDamaged | Self::QueueMemberDamaged => {
                 "runbooks/damaged-disk.html"
             }

@@ -123,7 +123,7 @@ pub(crate) fn recover(
         print(
             "This node's journal has lost data, so its metadata and queues may be incomplete. \
              If another node is intact, follow 'Recover from damaged nodes' in \
-             docs/runbooks/lost-majority.md.",
+             docs/runbooks/damaged-nodes.md.",
         );
     }
     if confirmed != Some(cluster.as_str()) {
