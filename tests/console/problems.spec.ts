@@ -26,7 +26,7 @@ test("a killed node is reported until it returns", async ({ ui, page, cluster, a
   await expect(page.getByRole("article").filter({ hasNotText: "Growing backlog" })).toHaveCount(1);
   await ui.audit();
   await problem.getByRole("link", { name: "Read the manual" }).click();
-  await expect(page.getByRole("heading", { level: 1 })).toContainText("Replace");
+  await expect(page.getByRole("heading", { level: 1 })).toContainText("Monitoring");
   await page.getByRole("link", { name: "Manual", exact: true }).click();
   await page.getByRole("link", { name: "How a message travels" }).click();
   // An image that is missing or that the Content-Security-Policy blocks has no natural width.
