@@ -59,7 +59,8 @@ pub enum QuorumCommand {
         queue: String,
         /// Node name, such as `leveret@n1`, or the ID of a forgotten node.
         node: String,
-        /// Proceed even if the remaining running members do not form a majority.
+        /// Proceed even if no running majority or no intact copy remains. This can lose confirmed
+        /// messages.
         #[arg(long)]
         force: bool,
     },
@@ -93,7 +94,8 @@ pub enum QuorumCommand {
         /// Print only queues for which the operation failed.
         #[arg(long = "errors-only")]
         errors_only: bool,
-        /// Proceed even if the remaining running members do not form a majority.
+        /// Proceed even if no running majority or no intact copy remains. This can lose confirmed
+        /// messages.
         #[arg(long)]
         force: bool,
     },
