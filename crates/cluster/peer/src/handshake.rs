@@ -38,8 +38,8 @@ use crate::secret::{PROOF_LEN, Role, Secret};
 mod tests;
 
 const MAGIC: [u8; 8] = *b"LEVRPEER";
-/// The version of the peer protocol of development builds. From 0.4.0 on it stays the same, and the
-/// [cluster version](model::version) says what may be sent.
+/// The version of the peer protocol. It must not change, because releases from 0.4.0 on run side by
+/// side during an upgrade. The [cluster version](model::version) says what may be sent.
 ///
 /// A newer peer is accepted, and refuses the connection itself. `Hello` is sent before the peer's
 /// version is known, so its layout must never change.
