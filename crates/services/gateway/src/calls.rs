@@ -56,11 +56,16 @@ const DEFAULT_QUORUM_FLOW: Flow = Flow::Prefetch(2000);
 const FORWARDING_TIMEOUT: Duration = Duration::from_secs(10);
 const FORWARDING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// The reply to a purge or deletion, whose count saturates at the limit of the protocol.
+pub(super) fn count_reply(messages: u64) -> Reply {
+    Reply::Count(u32::try_from(messages).unwrap_or(u32::MAX))
+}
+
 /// How [`Gateway::prepare_removal`] has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Preparation {
-    /// Nothing is left to wait for.
-    Ready,
+    /// Nothing is left to wait for. Holds the number of ready messages.
+    Ready(u64),
     /// No connected node runs the queue.
     NotRunning,
     /// The queue still forwards dead letters. The removal proceeds, and drops them.
@@ -194,7 +199,7 @@ impl Gateway {
         }
         self.reauthorize_removal(Right::Read, queue).await?;
         match self.call_shard(record.id, QueueCommand::Purge).await? {
-            QueueReply::Purged(count) => Ok(Reply::Count(u32::try_from(count).unwrap_or(u32::MAX))),
+            QueueReply::Purged(count) => Ok(count_reply(count)),
             _ => Err(self.queue_not_found_error(queue)),
         }
     }
@@ -218,7 +223,8 @@ impl Gateway {
             match self.record.until_closed(request.map(Ok)).await? {
                 Ok(Ok(QueueReply::Counted(counts))) if counts.is_forwarding => {}
                 Ok(Ok(QueueReply::NoQueue)) => return Ok(Preparation::NotRunning),
-                Ok(_) => return Ok(Preparation::Ready),
+                Ok(Ok(QueueReply::Counted(counts))) => return Ok(Preparation::Ready(counts.ready)),
+                Ok(_) => return Ok(Preparation::Ready(0)),
                 Err(_) => return Ok(Preparation::Unresponsive),
             }
             deadline.get_or_insert(Instant::now() + FORWARDING_TIMEOUT);

@@ -21,7 +21,7 @@ use queue_shard::rpc::command::QueueCommand;
 use queue_shard::rpc::response::Reply as QueueReply;
 use queue_shard::spec::journal_owner;
 
-use crate::calls::{Preparation, timeout_error};
+use crate::calls::{Preparation, count_reply, timeout_error};
 use crate::context::GatewayContext;
 use crate::{Gateway, VhostSession};
 
@@ -51,10 +51,15 @@ impl Gateway {
         let Some(queue) = existing else { return Ok(Reply::Count(0)) };
         // Such a queue can never elect a leader to process the deletion.
         if !if_empty && self.cx.replica_health.are_all_lost(&queue).await {
-            return self.force_delete(&queue).await;
+            return self.force_delete(&queue, 0).await;
         }
         let conditions = DeleteConditions { unused: if_unused, empty: if_empty, expired: false };
         let preparation = self.prepare_removal(&queue).await?;
+        // The removal from the metadata can overtake the queue's reply, so its count may not arrive.
+        let last_count = match preparation {
+            Preparation::Ready(ready) if queue.kind.capabilities().destructive_reads => ready,
+            _ => 0,
+        };
         // A refusal promises that the queue remains, so it cannot follow a request without a reply.
         let is_refused = preparation == Preparation::NotRunning && (if_unused || if_empty);
         let reply = if preparation == Preparation::Unresponsive {
@@ -78,11 +83,13 @@ impl Gateway {
                         queue.name, queue.vhost
                     )));
                 }
-                Ok(Reply::Count(u32::try_from(ready).unwrap_or(u32::MAX)))
+                Ok(count_reply(ready))
             }
             // As in RabbitMQ, a queue that cannot commit, such as on a full disk, is deleted anyway.
-            _ if !if_unused && !if_empty => self.force_delete(&queue).await,
-            Ok(_) if self.cx.router.state().queue_by_id(queue.id).is_none() => Ok(Reply::Count(0)),
+            _ if !if_unused && !if_empty => self.force_delete(&queue, last_count).await,
+            Ok(_) if self.cx.router.state().queue_by_id(queue.id).is_none() => {
+                Ok(count_reply(if if_empty { 0 } else { last_count }))
+            }
             Ok(_) if is_refused => Err(refuse(
                 &queue,
                 "is unavailable, so if-unused and if-empty cannot be checked; try again, or delete \
@@ -104,12 +111,13 @@ impl Gateway {
         self.reauthorize_removal(Right::Configure, &queue.name).await
     }
 
-    /// Removes an unavailable queue from the metadata without its consent.
-    async fn force_delete(&mut self, queue: &Queue) -> Result<Reply, Error> {
+    /// Removes an unavailable queue from the metadata without its consent, and reports `count`
+    /// deleted messages.
+    async fn force_delete(&mut self, queue: &Queue, count: u64) -> Result<Reply, Error> {
         self.check_deletable(queue).await?;
         self.cx.check_stopped(queue)?;
         self.change_metadata(delete_command(queue, None)).await?;
-        Ok(Reply::Count(0))
+        Ok(count_reply(count))
     }
 
     /// Waits until a queue that has stopped is no longer in the metadata, or runs again.
