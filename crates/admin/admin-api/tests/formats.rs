@@ -10,15 +10,23 @@ use std::fmt::Debug;
 
 use admin_api::body::cluster::DrainReport;
 use admin_api::browse::BrowseError;
+use admin_api::delayed::DelayedPage;
 use admin_api::member_health::NodeProgress;
 use admin_api::members::MemberChangeResult;
+use admin_api::moves::MoveStatus;
 use admin_api::request::AdminRequest;
 use admin_api::shovels::ShovelStatus;
+use admin_api::view::config::{ConfigSetting, ReloadReport};
+use admin_api::view::discards::SeriesReport;
+use admin_api::view::log::LogEvent;
 use admin_api::view::raft::RaftMember;
 use admin_api::view::reconciliation::{PlanReport, ReconciliationReport};
 use admin_api::view::report::NodeReport;
 use journal_activation::status::{NodeAbandonedJournals, NodeCopies};
+use model::groups::{GroupList, MemberPage};
 use model::refusal::Refusal;
+use model::tap::TapBatch;
+use model::unacknowledged::UnacknowledgedPage;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, from_slice as decode};
@@ -70,6 +78,16 @@ fn responses_match_golden() {
     assert_compatible::<NodeCopies>("admin-journal-copies");
     assert_compatible::<NodeAbandonedJournals>("admin-abandoned-journals");
     assert_compatible::<ShovelStatus>("admin-shovels");
+    assert_compatible::<UnacknowledgedPage>("admin-unacknowledged");
+    assert_compatible::<GroupList>("admin-groups");
+    assert_compatible::<MemberPage>("admin-group-members");
+    assert_compatible::<DelayedPage>("admin-delayed");
+    assert_compatible::<MoveStatus>("admin-moves");
+    assert_compatible::<TapBatch>("admin-taps");
+    assert_compatible::<LogEvent>("admin-log-events");
+    assert_compatible::<SeriesReport>("admin-discards");
+    assert_compatible::<ConfigSetting>("admin-config");
+    assert_compatible::<ReloadReport>("admin-reloads");
 }
 
 #[test]

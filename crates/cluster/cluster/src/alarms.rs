@@ -127,4 +127,12 @@ mod tests {
             model::codec::decode(&bytes).unwrap()
         });
     }
+
+    #[test]
+    fn storage_report_matches_golden() {
+        let used = BytesByVhost::from([("/".into(), 1), ("shop".into(), 70_000)]);
+        let report = model::codec::encode(&used);
+        golden::assert_bytes("storage-reports", &[("Report", report.clone())]);
+        assert_eq!(model::codec::decode::<BytesByVhost>(&report), Ok(used));
+    }
 }

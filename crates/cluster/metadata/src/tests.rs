@@ -14,7 +14,7 @@ use crate::store::WriteOp;
 use crate::store::record::{self, Record};
 
 /// Compares `encoded`, one item per line, with `tests/golden/{name}.txt`. `UPDATE=1` rewrites the
-/// file.
+/// file, including released records, so the test then no longer shows that those are readable.
 fn assert_golden(name: &str, encoded: impl IntoIterator<Item = impl AsRef<[u8]>>) {
     let path = format!("{}/tests/golden/{name}.txt", env!("CARGO_MANIFEST_DIR"));
     let to_line = |bytes: &[u8]| bytes.escape_ascii().to_string().replace("\\\"", "\"") + "\n";
@@ -24,7 +24,11 @@ fn assert_golden(name: &str, encoded: impl IntoIterator<Item = impl AsRef<[u8]>>
     }
     let expected = std::fs::read_to_string(&path).unwrap();
     for (actual, expected) in actual.split('\n').zip(expected.split('\n')) {
-        assert_eq!(actual, expected, "{path} differs: raise the format version and use UPDATE=1");
+        assert_eq!(
+            actual, expected,
+            "{path} differs: released records must stay readable; see \"Change a stored or peer \
+             format\" in CONTRIBUTING.md"
+        );
     }
 }
 

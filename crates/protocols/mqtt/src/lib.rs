@@ -56,3 +56,7 @@ impl Default for Config {
         }
     }
 }
+
+#[cfg(test)]
+#[path = "../../../../tests/golden/messages.rs"]
+mod golden;

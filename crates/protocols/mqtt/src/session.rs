@@ -530,3 +530,21 @@ impl Protocol for Session {
         }));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::golden;
+
+    #[test]
+    fn handover_matches_golden() {
+        let handover = Handover {
+            received: vec![NonZeroU16::MIN, NonZeroU16::MAX],
+            sent: Progress::unknown(),
+            retained: BTreeSet::from(["a/#".to_owned()]),
+        };
+        golden::assert_values("mqtt-handovers", &[handover], model::codec::encode, |bytes| {
+            model::codec::decode(&bytes).unwrap()
+        });
+    }
+}

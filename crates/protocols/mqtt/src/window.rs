@@ -272,3 +272,31 @@ pub(crate) fn fingerprint(delivery: &Delivery) -> u32 {
     }
     hasher.finalize()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::golden;
+
+    #[test]
+    fn progress_matches_golden() {
+        let unfinished = [
+            (1, Stage::Sent, Some(70_000)),
+            (2, Stage::Released, None),
+            (300, Stage::Completed, Some(9)),
+        ]
+        .map(|(id, stage, fingerprint)| {
+            (NonZeroU16::new(id).unwrap(), Inherited { stage, fingerprint })
+        });
+        let reactions =
+            [Reaction::Unknown, Reaction::Answers, Reaction::Disconnected, Reaction::DoesNotAnswer];
+        let samples = reactions.map(|reaction| Progress {
+            unfinished: BTreeMap::from(unfinished),
+            doubtful: Blocks([1, 2, 3, 4, 5, 6, 7, u64::MAX]),
+            reaction,
+        });
+        golden::assert_values("mqtt-progress", &samples, model::codec::encode, |bytes| {
+            model::codec::decode(&bytes).unwrap()
+        });
+    }
+}

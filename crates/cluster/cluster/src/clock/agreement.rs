@@ -136,6 +136,7 @@ pub(super) fn difference(time: u64, reference: u64) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::golden;
 
     const NOW: u64 = 1_800_000_000_000;
     const HOUR: u64 = 3_600_000;
@@ -245,5 +246,14 @@ mod tests {
         assert_eq!(Record::decode(&bytes), Some(record));
         bytes[4] ^= 1;
         assert_eq!(Record::decode(&bytes), None);
+    }
+
+    #[test]
+    fn readings_match_golden() {
+        let samples =
+            [None, Some(SLOW)].map(|saved_time| Reading { time: NOW, system: FAST, saved_time });
+        golden::assert_values("clock-readings", &samples, model::codec::encode, |bytes| {
+            model::codec::decode(&bytes).unwrap()
+        });
     }
 }

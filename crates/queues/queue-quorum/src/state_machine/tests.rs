@@ -652,4 +652,5 @@ fn publish_with_headers(headers: &[(&str, &str)]) -> QueueCommand {
 mod deduplication;
 mod delay;
 mod retained;
+mod scheduling;
 mod stream;

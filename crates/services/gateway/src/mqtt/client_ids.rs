@@ -253,3 +253,18 @@ impl Drop for HeldClientId {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::golden;
+
+    #[test]
+    fn takeover_matches_golden() {
+        // The request has no named type, so this must mirror `GatewayContext::take_over`.
+        let request = codec::encode(&(ConnectionId(7), true, 1_800_000_000_000_u64));
+        let response: Handover = (true, b"state".to_vec(), false);
+        let lines = [("Request", request), ("Response", codec::encode(&response))];
+        golden::assert_bytes("mqtt-takeovers", &lines);
+    }
+}

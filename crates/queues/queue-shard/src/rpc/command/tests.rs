@@ -266,6 +266,7 @@ fn commands_match_golden() {
         C::ForgetKeys { keep: 2 },
         C::Evict { connection: ConnectionId(2) },
         C::Offsets(OffsetCommand::Find { name: name() }),
+        C::Settle { ranges: vec![], outcome: Settlement::Client(Outcome::Nack) },
     ]);
     // `Invalid` has no encoding of its own.
     golden::assert_covers! { commands;
