@@ -96,6 +96,7 @@ pub fn verify_directories(release: &Path, deployment: Deployment, shutdown: Shut
     }
     let check_redelivered = deployment == Deployment::Single && shutdown == Shutdown::Stopped;
     extend_and_verify(&mut cluster, root.path(), check_redelivered);
+    content::verify_work_queues(&cluster, &read_export(root.path()), false);
 }
 
 /// Restores the archived backup into a single node and verifies its content.
@@ -105,6 +106,7 @@ pub fn verify_backup(release: &Path) {
     start(&mut cluster);
     run_with_backup_file(&cluster, "restore", root.path());
     extend_and_verify(&mut cluster, root.path(), true);
+    content::verify_work_queues(&cluster, &read_export(root.path()), true);
 }
 
 /// Fills a new deployment, and calls `callback` to end it while some messages are unacknowledged.
@@ -129,9 +131,13 @@ fn with_content(deployment: Deployment, root: &Path, callback: impl FnOnce(&mut 
     holder.join().expect("the client thread panicked");
 }
 
-fn extend_and_verify(cluster: &mut Cluster, root: &Path, check_redelivered: bool) {
+fn read_export(root: &Path) -> Value {
     let export = fs::read(root.join("export.json")).expect("read definitions");
-    let definitions: Value = serde_json::from_slice(&export).expect("parse definitions");
+    serde_json::from_slice(&export).expect("parse definitions")
+}
+
+fn extend_and_verify(cluster: &mut Cluster, root: &Path, check_redelivered: bool) {
+    let definitions = read_export(root);
     content::verify_definitions(cluster, &definitions);
     content::extend(cluster);
     shut_down(cluster, Shutdown::Stopped);

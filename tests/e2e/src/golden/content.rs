@@ -15,7 +15,7 @@ use crate::codec::{self, Table};
 use crate::content::{Delivery, Properties};
 use crate::http::{Api, HttpResponse};
 use crate::table;
-use crate::wait::until;
+use crate::wait::{until, until_equal};
 
 /// Prefixes of the queue names.
 const KINDS: [&str; 3] = ["classic", "quorum", "journal"];
@@ -24,6 +24,10 @@ const KINDS: [&str; 3] = ["classic", "quorum", "journal"];
 const HISTORIES: [&str; 2] = ["snapshot", "log"];
 /// Ten years, the longest TTL that the broker accepts.
 const TTL_SECONDS: u64 = 315_360_000;
+/// Prefixes of the queues with message groups.
+const GROUP_MODES: [&str; 2] = ["ordered", "fair"];
+/// Fifty years, so that an archived retry does not become due.
+const RETRY_DELAY_MILLIS: i64 = 50 * 365 * 86_400_000;
 
 fn arguments(kind: &str) -> Table {
     match kind {
@@ -33,9 +37,14 @@ fn arguments(kind: &str) -> Table {
     }
 }
 
+/// An ID such as `a-1` denotes the first message of the group `a`.
 fn properties(id: &str) -> Properties {
+    let mut headers = table! { "origin" => "golden" };
+    if let Some((key, _)) = id.split_once('-') {
+        headers.insert("key", key);
+    }
     Properties {
-        headers: Some(table! { "origin" => "golden" }),
+        headers: Some(headers),
         content_type: Some("text/plain".into()),
         message_id: Some(id.into()),
         priority: Some(if id == "urgent" { 9 } else { 1 }),
@@ -105,14 +114,71 @@ pub(super) fn write(cluster: &Cluster) -> Client {
         }
         cluster.await_depth(0, &dead, 2);
     }
-    take_queue_snapshot(&api);
+    for history in HISTORIES {
+        for mode in GROUP_MODES {
+            write_grouped_queue(cluster, &mut client, &format!("{mode}-{history}"), mode);
+        }
+        for kind in KINDS {
+            write_paused_queue(&api, &mut client, &format!("{kind}-paused-{history}"), kind);
+        }
+    }
+    for prefix in ["quorum", "ordered", "fair", "quorum-paused"] {
+        take_queue_snapshot(&api, &format!("{prefix}-snapshot"));
+    }
     // Passes through an alternate exchange and two exchange bindings to every bound queue.
     publish(&mut client, "entry", "eu.order", "shared");
     client
 }
 
-fn take_queue_snapshot(api: &Api) {
-    let path = "queues/quorum/%2F/quorum-snapshot";
+/// Writes three groups of two messages. The message `a-1` waits for a retry in `ordered` mode, and
+/// is unacknowledged in `fair` mode.
+fn write_grouped_queue(cluster: &Cluster, client: &mut Client, queue: &str, mode: &str) {
+    // The burst covers every delivery, so the checks do not depend on the age of the archive.
+    let mut arguments = table! {
+        "x-queue-type" => "quorum", "x-group-by" => "header:key", "x-group-mode" => mode,
+        "x-group-concurrency" => 1, "x-group-rate" => "1/h", "x-group-burst" => 10,
+    };
+    // In `fair` mode, a back-off could delay the unacknowledged message when its client is lost.
+    let has_back_off = mode == "ordered";
+    if has_back_off {
+        arguments.insert("x-delayed-retry-min", RETRY_DELAY_MILLIS);
+        arguments.insert("x-delayed-retry-max", 2 * RETRY_DELAY_MILLIS);
+        arguments.insert("x-delayed-retry-multiplier", 2);
+    }
+    client.declare_queue(1, queue, DURABLE, &arguments).expect("declare");
+    publish(client, "", queue, "a-1");
+    let tag = client.await_get_unacked(1, queue).tag;
+    if has_back_off {
+        client.reject(1, tag, true).expect("requeue");
+        client.flush().expect("flush");
+        await_field(cluster, queue, "messages_delayed", &json!(1));
+    }
+    for id in ["a-2", "b-1", "b-2", "c-1", "c-2"] {
+        publish(client, "", queue, id);
+    }
+}
+
+/// Writes a paused queue with delivery limits and four messages.
+fn write_paused_queue(api: &Api, client: &mut Client, queue: &str, kind: &str) {
+    let mut arguments = arguments(kind);
+    arguments.insert("x-max-unacked", 2);
+    arguments.insert("x-delivery-rate", "1/h");
+    arguments.insert("x-delivery-burst", 3);
+    client.declare_queue(1, queue, DURABLE, &arguments).expect("declare");
+    assert_success(&api.call("PUT", &format!("queues/%2F/{queue}/pause"), None));
+    for id in ["1", "2", "3", "4"] {
+        publish(client, "", queue, id);
+    }
+}
+
+fn await_field(cluster: &Cluster, queue: &str, field: &str, expected: &Value) {
+    until_equal(&format!("{queue} reports {field}"), expected, || {
+        cluster.queue_info(0, queue)[field].clone()
+    });
+}
+
+fn take_queue_snapshot(api: &Api, queue: &str) {
+    let path = format!("queues/quorum/%2F/{queue}");
     assert_success(&api.post(&format!("{path}/checkpoint"), &json!({})));
     until("every member has a snapshot", || {
         let status = api.get_json(&format!("{path}/status"));
@@ -213,20 +279,79 @@ pub(super) fn verify_messages(cluster: &Cluster, check_redelivered: bool) {
     assert!(matches!(error.reply(), Some((403, _))), "{error:?}");
 }
 
+/// Checks the message groups, delivery limits and paused queues, which archives have since 0.4.0.
+pub(super) fn verify_work_queues(cluster: &Cluster, export: &Value, is_restored: bool) {
+    let queues = export["queues"].as_array().expect("list of queues");
+    if !queues.iter().any(|queue| queue["name"] == "ordered-log") {
+        return;
+    }
+    for history in HISTORIES {
+        for mode in GROUP_MODES {
+            // A restore makes a message that waits for a retry ready.
+            let is_delayed = mode == "ordered" && !is_restored;
+            verify_grouped_queue(cluster, &format!("{mode}-{history}"), is_delayed);
+        }
+        for kind in KINDS {
+            verify_paused_queue(cluster, &format!("{kind}-paused-{history}"));
+        }
+    }
+}
+
+/// With `is_delayed`, the group `a` must still wait for the retry of its first message.
+fn verify_grouped_queue(cluster: &Cluster, queue: &str, is_delayed: bool) {
+    cluster.await_depth(0, queue, 6 - u32::from(is_delayed));
+    await_field(cluster, queue, "messages_delayed", &json!(u32::from(is_delayed)));
+    let mut client = cluster.channel(0);
+    // These join the archived groups only if a key still maps to the same group.
+    for id in ["a-3", "b-3", "c-3"] {
+        publish(&mut client, "", queue, id);
+    }
+    for ids in [["a-1", "b-1", "c-1"], ["a-2", "b-2", "c-2"], ["a-3", "b-3", "c-3"]] {
+        verify_deliverable(&mut client, queue, &ids[usize::from(is_delayed)..]);
+    }
+}
+
+fn verify_paused_queue(cluster: &Cluster, queue: &str) {
+    cluster.await_depth(0, queue, 4);
+    await_field(cluster, queue, "paused", &json!(true));
+    let mut client = cluster.channel(0);
+    verify_deliverable(&mut client, queue, &[]);
+    assert_success(&cluster.api(0).call("PUT", &format!("queues/%2F/{queue}/resume"), None));
+    // `x-max-unacked` holds back the third message, and the rate holds back the fourth.
+    verify_deliverable(&mut client, queue, &["1", "2"]);
+    verify_deliverable(&mut client, queue, &["3"]);
+}
+
+/// Checks that the queue delivers exactly the sorted `ids`, in any order, and then acknowledges them.
+fn verify_deliverable(client: &mut Client, queue: &str, ids: &[&str]) {
+    let mut messages: Vec<_> = ids.iter().map(|_| client.await_get_unacked(1, queue)).collect();
+    messages.sort_by_key(Delivery::text);
+    assert_eq!(message_ids(&messages), ids, "{queue}");
+    assert_eq!(client.get(1, queue, false).expect("get"), None, "{queue}");
+    for message in &messages {
+        assert_unchanged(message, queue);
+        client.ack(1, message.tag, false).expect("ack");
+    }
+}
+
 /// Waits for `count` messages, empties the queue, and checks each body and its properties.
 fn drain(cluster: &Cluster, queue: &str, count: u32) -> Vec<Delivery> {
     cluster.await_depth(0, queue, count);
     let messages = cluster.channel(0).drain_queue(1, queue).expect("drain");
     for message in &messages {
-        let id = message_id(message);
-        let mut published = message.properties.clone();
-        if let Some(headers) = &mut published.headers {
-            headers.0.retain(|(name, _)| !name.starts_with("x-"));
-        }
-        assert_eq!(published, properties(id), "{queue}");
-        assert_eq!(message.text(), body(id), "{queue}");
+        assert_unchanged(message, queue);
     }
     messages
+}
+
+fn assert_unchanged(message: &Delivery, queue: &str) {
+    let id = message_id(message);
+    let mut published = message.properties.clone();
+    if let Some(headers) = &mut published.headers {
+        headers.0.retain(|(name, _)| !name.starts_with("x-"));
+    }
+    assert_eq!(published, properties(id), "{queue}");
+    assert_eq!(message.text(), body(id), "{queue}");
 }
 
 fn message_id(message: &Delivery) -> &str {
