@@ -31,12 +31,18 @@ struct Results {
     discards: Vec<Value>,
     #[serde(default)]
     skipped_queues: BTreeMap<String, Vec<String>>,
+    #[serde(default)]
+    unreachable_nodes: Vec<String>,
     not_covered: Vec<String>,
     progress: Value,
     next: Option<String>,
 }
 
 impl Results {
+    fn is_complete(&self) -> bool {
+        self.next.is_none() && self.skipped_queues.is_empty() && self.unreachable_nodes.is_empty()
+    }
+
     fn describe_progress(&self) -> String {
         let [done, queues, searched, messages] =
             ["queues_done", "queues", "messages_searched", "messages"]
@@ -68,13 +74,10 @@ pub(crate) fn run(cx: &mut CommandContext<'_>, options: &FindOptions) -> Result<
     }
     if all.items.is_empty() && all.discards.is_empty() {
         let reason = format!("no matching message was found in vhost '{}'", cx.arguments.vhost);
-        return Err(if all.next.is_none() && all.skipped_queues.is_empty() {
+        return Err(if all.is_complete() {
             CommandError::new(Exit::NotFound, reason)
         } else {
-            CommandError::new(
-                Exit::Incomplete,
-                format!("{reason}, but not all queues were searched"),
-            )
+            CommandError::new(Exit::Incomplete, format!("{reason}, but the search is incomplete"))
         });
     }
     Ok(())
@@ -106,6 +109,7 @@ fn search(
         for (reason, queues) in step.skipped_queues {
             all.skipped_queues.entry(reason).or_default().extend(queues);
         }
+        all.unreachable_nodes.extend(step.unreachable_nodes);
         all.not_covered.extend(step.not_covered);
         (all.progress, all.next) = (step.progress, step.next);
         let found = all.items.len();

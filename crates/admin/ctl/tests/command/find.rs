@@ -54,6 +54,13 @@ fn skipped_queues_are_summed_and_make_the_search_incomplete() {
 }
 
 #[test]
+fn unreachable_node_makes_the_search_incomplete() {
+    let step = r#"{"items":[],"discards":[],"not_covered":[],"unreachable_nodes":["leveret@a"],
+        "progress":{},"next":null}"#;
+    assert_eq!(run_ctl(&["find_message", "m"], &[(200, step)]).0, Exit::Incomplete);
+}
+
+#[test]
 fn failed_step_keeps_the_earlier_results() {
     let responses = [(200, FIRST), (503, r#"{"reason":"no majority"}"#)];
     let (exit, out, ..) = run_ctl(&["find_message", "m"], &responses);

@@ -82,7 +82,9 @@ struct SearchStep {
     discards: Vec<DiscardGroup>,
     /// The names of the queues that could not be searched, by reason.
     skipped_queues: BTreeMap<String, Vec<String>>,
-    /// What else was not searched, and why.
+    /// The nodes whose discards could not be searched. Only the first step has any.
+    unreachable_nodes: Vec<String>,
+    /// What else was not searched, and why. It also describes `unreachable_nodes`.
     not_covered: Vec<String>,
     progress: SearchProgress,
     /// The `cursor` of the next step, or null at the end.
@@ -314,6 +316,7 @@ async fn search_queues(
         items,
         discards: Vec::new(),
         skipped_queues: skipped,
+        unreachable_nodes: Vec::new(),
         not_covered: Vec::new(),
         progress: SearchProgress {
             queues: queues.len(),
@@ -407,6 +410,7 @@ async fn search_discards(
     gaps.extend(
         unreachable_nodes.iter().map(|node| format!("The discards of node {node}: no response")),
     );
+    step.unreachable_nodes = unreachable_nodes;
     gaps.append(&mut sampled);
     if room == 0 {
         gaps.push(format!("Older discards: the search stops at {MAX_MATCHES} matches"));

@@ -127,6 +127,7 @@ async fn unavailable_queues_and_nodes_are_not_covered() {
     let step = find(&api, "term=m").await;
     assert_eq!(step["skipped_queues"], json!({"down or without a majority": ["lost"]}));
     assert_eq!(step["not_covered"][0], "The discards of node leveret@down: no response");
+    assert_eq!(step["unreachable_nodes"], json!(["leveret@down"]));
 }
 
 #[tokio::test(start_paused = true)]

@@ -1398,6 +1398,7 @@ export interface SearchStep {
   not_covered: Array<string>;
   progress: SearchProgress;
   skipped_queues: Record<string, Array<string>>;
+  unreachable_nodes: Array<string>;
 }
 
 export interface SequenceChange {
