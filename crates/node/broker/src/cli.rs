@@ -221,8 +221,8 @@ pub fn recover_metadata(arguments: &RecoverMetadataArgs) -> ExitCode {
     match recover::recover(config, arguments.confirm.as_deref(), &mut print_line) {
         Ok(RecoverOutcome::Recovered) => {
             print_line(
-                "Metadata recovered. Start this node, then start the other nodes with empty data \
-                 directories.",
+                "Metadata recovered. This node is now a cluster of one, which other nodes can join \
+                 only with empty data directories. Continue with the next step of the runbook.",
             );
             ExitCode::SUCCESS
         }
