@@ -214,6 +214,7 @@ def fuzz(nodes, node, directory, seconds):
     # The other phases are deterministic, so they run once.
     command += ["--phases", "examples,coverage,fuzzing" if is_first else "fuzzing"]
     hooks = {"SCHEMATHESIS_HOOKS": "api_fuzz_hooks", "PYTHONPATH": str(Path(__file__).parent)}
+    hooks["FUZZED_NODE"] = f"leveret@{node.name}"
     with subprocess.Popen(command, cwd=directory, env=os.environ | hooks) as process:
         try:
             while process.poll() is None:

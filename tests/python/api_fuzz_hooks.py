@@ -1,5 +1,6 @@
 """Schemathesis hooks for api_fuzz.py, and the names that they share with it."""
 
+import os
 from random import Random
 from urllib.parse import quote
 
@@ -34,6 +35,10 @@ def map_case(context, case):
         if parameter["in"] == "path" and "example" in parameter and random.random() < EXISTING:
             name = random.choice(existing_names(case.operation, parameter["example"]))
             case.path_parameters[parameter["name"]] = quote(str(name), safe="")
+    if case.operation.path == "/nodes/{node}/retire":
+        # A retired node exits, which would fail the next request to it.
+        others = [name for name in NODES if name != os.environ["FUZZED_NODE"]]
+        case.path_parameters["node"] = quote(random.choice(others), safe="")
     if isinstance(case.body, dict):
         fields = {"node": NODES, "backup": NODES, "confirm": ["payments"], "queue_pattern": [".*"]}
         for field, names in fields.items():
