@@ -84,7 +84,7 @@ struct SearchStep {
     skipped_queues: BTreeMap<String, Vec<String>>,
     /// The nodes whose discards could not be searched. Only the first step has any.
     unreachable_nodes: Vec<String>,
-    /// What else was not searched, and why. It also describes `unreachable_nodes`.
+    /// Descriptions of the other gaps in the search, including one for each unreachable node.
     not_covered: Vec<String>,
     progress: SearchProgress,
     /// The `cursor` of the next step, or null at the end.
