@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use model::id::Seq;
 use queue_classic::ClassicQueue;
 use queue_classic::local_queues::ClassicQueues;
 use queue_classic::remote_queue::RemoteQueue;
@@ -17,9 +18,10 @@ pub(crate) fn new_shard(
     mut cx: ShardContext,
     host: Arc<dyn ReplicaHost>,
     restored: Vec<ClassicQueue>,
+    base_seq: Seq,
 ) -> Shard {
     let classic = ClassicQueues::new(&mut cx, Arc::clone(&host) as _, restored);
-    Shard::new(cx, classic)
+    Shard::new(cx, classic.with_base_seq(base_seq))
         .with_type(RpcQueues::<RemoteQueue>::new(Arc::clone(&host) as _))
         .with_type(RpcQueues::<QuorumQueue>::new(Arc::clone(&host)))
         .with_type(RpcQueues::<StreamQueue>::new(host))

@@ -615,6 +615,7 @@ impl OpenedStorage {
                 .min(Sizes::new(resource_limits.memory_limit).transient_bodies / shard_count),
         };
         shards.accept_peers();
+        let base_seq = base_seq_of_boot(&state, local.boot);
         let mut shard_tasks = Vec::new();
         for (index, queues) in restored.into_iter().enumerate() {
             let cx = ShardContext::new(ShardConfig {
@@ -632,8 +633,8 @@ impl OpenedStorage {
                 ack_delay: Millis::from(node.config.journal.sync_delay),
                 delete_requests: delete_tx.clone(),
             });
-            let shard =
-                queue_types::new_shard(cx, Arc::clone(&subsystems.queues) as _, queues).run();
+            let host = Arc::clone(&subsystems.queues);
+            let shard = queue_types::new_shard(cx, host, queues, base_seq).run();
             shard_tasks.push(spawn_critical("shard", failed, shard));
         }
         let pair_context = PairContext {
@@ -784,10 +785,11 @@ struct RestoredQueues {
     orphaned_keyspaces: Vec<KeyspaceId>,
 }
 
-/// Clients of other nodes can still acknowledge messages that a restart has lost, so each boot has
-/// its own range of sequence numbers. The ranges of journal pairs begin at even multiples of 2^32.
-fn first_seq_of_boot(boot: u64) -> Seq {
-    Seq((2 * boot + 1) << 32)
+/// In a cluster, each boot has its own range of sequence numbers for classic queues. The ranges of
+/// journal pairs begin at even multiples of 2^32.
+fn base_seq_of_boot(state: &State, boot: u64) -> Seq {
+    let has_peers = state.nodes().nth(1).is_some();
+    Seq(if has_peers { (2 * boot + 1) << 32 } else { 0 })
 }
 
 /// Restores the durable queues from their keyspaces.
@@ -848,13 +850,6 @@ fn restore_queues(
     drop(recovery);
     if !ops.is_empty() {
         journal.submit(ops);
-    }
-    if state.nodes().nth(1).is_some() {
-        let first = first_seq_of_boot(metadata_store.local_node.local.boot);
-        #[expect(clippy::iter_over_hash_type, reason = "the queues are independent")]
-        for queue in queues.values_mut() {
-            queue.advance_seq_past(first);
-        }
     }
     let mut by_shard: Vec<Vec<ClassicQueue>> = (0..shards.len()).map(|_| Vec::new()).collect();
     let messages: u64 = queues.values().map(ClassicQueue::ready).sum();

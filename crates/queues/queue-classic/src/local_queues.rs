@@ -124,6 +124,8 @@ pub struct ClassicQueues {
     /// Whether the shard serves a journal pair. Such a shard ignores remote commands for unknown
     /// queues instead of treating the queues as deleted.
     pub(super) is_paired: bool,
+    /// See [`Self::with_base_seq`].
+    base_seq: Seq,
     /// Scans deferred until the batch has been submitted to the journal, and their pages are loaded.
     pending_scans: Vec<(QueueId, Seq, usize, ScanCallback)>,
 }
@@ -145,8 +147,20 @@ impl ClassicQueues {
             transport,
             remote_clients: RemoteClients::default(),
             is_paired: false,
+            base_seq: Seq(0),
             pending_scans: Vec::new(),
         }
+    }
+
+    /// Numbers new messages above `base_seq`. Clients of other nodes can still acknowledge messages
+    /// that a restart or failover has lost, so their numbers must not be reused.
+    ///
+    /// This includes the queues that are opened later: a node that has crashed may have served a
+    /// queue that it learns of again only from the other nodes.
+    #[must_use]
+    pub fn with_base_seq(mut self, base_seq: Seq) -> Self {
+        self.queues.values_mut().for_each(|queue| queue.advance_seq_past(base_seq));
+        Self { base_seq, ..self }
     }
 
     /// Makes these the queues of a journal pair that is active on this node.
@@ -334,7 +348,8 @@ impl QueueType for ClassicQueues {
 
     fn open(&mut self, cx: &mut ShardContext, spec: QueueSpec) {
         let id = spec.id;
-        self.queues.entry(id).or_insert_with(|| Box::new(ClassicQueue::new(spec, cx.now)));
+        let new = || Box::new(ClassicQueue::new(spec, cx.now));
+        self.queues.entry(id).or_insert_with(new).advance_seq_past(self.base_seq);
         self.newest_queue = self.newest_queue.max(id);
         self.mark_dirty(cx, id);
     }

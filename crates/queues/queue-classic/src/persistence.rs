@@ -252,7 +252,7 @@ impl ClassicQueue {
     }
 
     /// Ensures that new messages get sequence numbers greater than `seq`.
-    pub fn advance_seq_past(&mut self, seq: Seq) {
+    pub(crate) fn advance_seq_past(&mut self, seq: Seq) {
         if self.persistence.last_seq < seq.0 {
             self.persistence.gaps.mark_used(seq);
             self.persistence.last_seq = seq.0;

@@ -325,6 +325,26 @@ async fn only_a_failover_repeats_a_publish_in_the_next_term_and_marks_it() {
 }
 
 #[tokio::test]
+async fn restored_and_opened_queues_number_messages_above_the_base() {
+    for is_restored in [true, false] {
+        let mut fixture = Fixture::new(QUEUE);
+        let restored = is_restored.then(|| crate::ClassicQueue::new(spec(QUEUE), fixture.cx.now));
+        let endpoint = Arc::new(Endpoint(HOME, Arc::clone(&fixture.link)));
+        fixture.home = ClassicQueues::new(&mut fixture.cx, endpoint, Vec::from_iter(restored))
+            .with_base_seq(Seq(1 << 40));
+        if !is_restored {
+            fixture.home.open(&mut fixture.cx, spec(QUEUE));
+        }
+
+        fixture.publish(1);
+        fixture.exchange();
+
+        let queue = &fixture.home.queues[&QUEUE].state_machine;
+        assert!(queue.message_meta(Seq(1 << 40).next()).is_some(), "restored: {is_restored}");
+    }
+}
+
+#[tokio::test]
 async fn only_the_move_that_holds_a_message_removes_it() {
     let mut fixture = Fixture::new(QUEUE);
     for number in 1..=3 {

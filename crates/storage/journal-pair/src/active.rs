@@ -259,12 +259,10 @@ impl ActiveJournal {
             ack_delay: Millis::from(cx.settings.sync_delay),
             delete_requests: cx.delete_requests.clone(),
         });
-        let mut queues = std::mem::take(&mut self.queues);
-        for queue in &mut queues {
-            queue.advance_seq_past(Seq(term << TERM_BITS));
-        }
-        let queues =
-            ClassicQueues::new(&mut shard_cx, Arc::clone(&cluster) as _, queues).paired(&shard_cx);
+        let queues = std::mem::take(&mut self.queues);
+        let queues = ClassicQueues::new(&mut shard_cx, Arc::clone(&cluster) as _, queues)
+            .with_base_seq(Seq(term << TERM_BITS))
+            .paired(&shard_cx);
         let shard = Shard::new(shard_cx, queues);
         let shard = cluster.run_under_lease(Arc::clone(&self.inbox), shard.run());
         self.task = Some(critical_task::spawn_critical("journal shard", &cx.failed, shard));

@@ -719,7 +719,7 @@ impl TestNode {
             ack_delay: Millis(20),
             delete_requests,
         });
-        let shard = tokio::spawn(new_shard(cx, cluster, Vec::new()).run());
+        let shard = tokio::spawn(new_shard(cx, cluster, Vec::new(), Seq(0)).run());
         let dead = AtomicBool::new(false);
         let last_connection = AtomicU16::new(0);
         Self { local, shards, host, replicas, journal, read_errors, shard, dead, last_connection }
