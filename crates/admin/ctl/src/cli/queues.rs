@@ -137,7 +137,7 @@ pub enum QueueCommand {
     /// Finds a message in the queues and recent discards of a virtual host.
     ///
     /// Also prints what the search did not cover. Ctrl-C stops it and prints the results so far.
-    /// Exits with 1 if nothing is found.
+    /// If nothing is found, exits with 1 after a complete search, and otherwise with 3.
     #[command(after_help = examples(&[
         "find_message order-4711",
         "find_message 42 --header customer",
