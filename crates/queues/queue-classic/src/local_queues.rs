@@ -348,8 +348,11 @@ impl QueueType for ClassicQueues {
 
     fn open(&mut self, cx: &mut ShardContext, spec: QueueSpec) {
         let id = spec.id;
-        let new = || Box::new(ClassicQueue::new(spec, cx.now));
-        self.queues.entry(id).or_insert_with(new).advance_seq_past(self.base_seq);
+        self.queues.entry(id).or_insert_with(|| {
+            let mut queue = Box::new(ClassicQueue::new(spec, cx.now));
+            queue.advance_seq_past(self.base_seq);
+            queue
+        });
         self.newest_queue = self.newest_queue.max(id);
         self.mark_dirty(cx, id);
     }

@@ -251,12 +251,11 @@ impl ClassicQueue {
         queue
     }
 
-    /// Ensures that new messages get sequence numbers greater than `seq`.
+    /// Ensures that new messages get sequence numbers greater than `seq`. Call it after recovery and
+    /// before the first publish.
     pub(crate) fn advance_seq_past(&mut self, seq: Seq) {
-        if self.persistence.last_seq < seq.0 {
-            self.persistence.gaps.mark_used(seq);
-            self.persistence.last_seq = seq.0;
-        }
+        self.persistence.last_seq = self.persistence.last_seq.max(seq.0);
+        self.persistence.gaps.mark_used(Seq(self.persistence.last_seq));
     }
 
     /// The highest sequence number that may have been delivered. `None` if the queue is transient

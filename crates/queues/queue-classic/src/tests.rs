@@ -300,6 +300,16 @@ fn scan_of_an_activated_queue_includes_a_recovered_run() {
 }
 
 #[test]
+fn scan_skips_the_unused_numbers_of_a_queue_that_is_already_past_the_base() {
+    let (mut cx, _inbox) = test_context();
+    let next = (5 << 40) + 3;
+    let mut queue = ClassicQueue::for_recovery(test_spec(""), Seq(next), None, cx.now);
+    queue.advance_seq_past(Seq(1 << 40));
+    publish(&mut queue, &mut cx, 1);
+    assert_eq!(scanned_seqs(&queue), [next]);
+}
+
+#[test]
 fn scan_includes_pending_dead_letters() {
     let (mut cx, inbox) = test_context();
     let mut queue = ClassicQueue::new(test_spec(""), cx.now);
