@@ -33,6 +33,10 @@ fn check(text: &str) {
     assert!(errors.is_empty(), "{errors:?}\n{effective}");
     // Setting a key to its default is not always the same as leaving it unset.
     reparsed.retain(|entry| keys.contains(&entry.name));
+    // An empty secret is redacted too, but only one that is not empty requires `cluster.secret`.
+    if config.cluster.accepted_secret.is_empty() {
+        reparsed.retain(|entry| entry.name != "cluster.accepted_secret");
+    }
     let (mut round_tripped, _) =
         Config::from_entries(reparsed, Vec::new()).expect("effective values are valid");
     round_tripped.first_boot.password.clone_from(&config.first_boot.password);
