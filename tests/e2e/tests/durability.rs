@@ -528,15 +528,17 @@ fn restarts_do_not_increase_disk_usage() {
         }
         seen
     };
-    let rounds = scaled_count(6, 300);
+    let node = broker.node();
     let mut disk_usage = Vec::new();
-    for round in 0..rounds {
-        let node = broker.node();
+    for round in 0..scaled_count(6, 300) {
         let _ = if round % 2 == 0 { node.restart() } else { node.kill_and_restart() };
         disk_usage.push((count_files(&node.directory), node.disk_usage()));
     }
-    assert!(disk_usage[rounds - 1].0 <= disk_usage[1].0 + 10, "{disk_usage:?}");
-    assert!(disk_usage[rounds - 1].1 <= disk_usage[1].1 + (8 << 20), "{disk_usage:?}");
+    // Each start opens a new segment, and the next restart can come before compaction frees one.
+    let (files, bytes) = disk_usage[1];
+    until(&format!("the disk usage returns to its early level: {disk_usage:?}"), || {
+        count_files(&node.directory) <= files + 10 && node.disk_usage() <= bytes + (8 << 20)
+    });
     let mut client = broker.channel();
     assert_eq!(client.consume_ready(1, "q").unwrap().len(), 1);
 }
