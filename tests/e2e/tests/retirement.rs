@@ -69,7 +69,8 @@ fn take_step(cluster: &Cluster, node: usize) {
 fn assert_retired(cluster: &mut Cluster, loads: &[Workload]) {
     cluster.kill(0);
     let api = cluster.api(1);
-    assert_eq!(api.get_json("nodes").as_array().unwrap().len(), 2);
+    // A retired node is listed for as long as it is connected.
+    until("two nodes are listed", || api.get_json("nodes").as_array().unwrap().len() == 2);
     for journal in api.get_json("journals").as_array().unwrap() {
         let copies = if journal["name"] == "j" { 2 } else { 1 };
         assert_eq!(journal["nodes"].as_array().unwrap().len(), copies, "{journal}");
