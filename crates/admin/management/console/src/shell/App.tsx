@@ -1,4 +1,4 @@
-import { useEffect, useErrorBoundary, useRef, useState } from "preact/hooks";
+import { useEffect, useErrorBoundary, useLayoutEffect, useRef, useState } from "preact/hooks";
 import { session } from "../api/client";
 import { can, restoreSession } from "../api/session";
 import { match, route } from "../lib/router";
@@ -31,7 +31,7 @@ function Shell() {
   const shownPage = useRef(location.page);
   const [menuOpen, setMenuOpen] = useState(false);
 
-  useEffect(() => {
+  useLayoutEffect(() => {
     setMenuOpen(false);
     if (shownPage.current === location.page) return;
     shownPage.current = location.page;

@@ -1,4 +1,4 @@
-import { useEffect, useState } from "preact/hooks";
+import { useEffect, useLayoutEffect, useState } from "preact/hooks";
 import { loginError, request } from "../api/client";
 import type { AuthSettings } from "../api/oauth";
 import { logIn } from "../api/session";
@@ -10,7 +10,8 @@ import { Logo } from "../ui/Icon";
 import { Notice } from "../ui/layout";
 
 export function Login() {
-  useEffect(() => {
+  // After the first paint, this could take the focus from someone who is entering a password.
+  useLayoutEffect(() => {
     document.title = "Log in · Leveret";
     document.querySelector("input")?.focus();
   }, []);
