@@ -59,7 +59,6 @@ build: build-deps console ## build fully optimised, self-contained binaries in t
 check: build-deps $(console_packages) $(console_test_packages) ## check formatting, lints and API documentation
 	cargo fmt --all --check
 	$(scripts)/mutations.sh --check
-	git apply --check tests/next-version.patch
 	cd $(console) && npm run check
 	cd $(console_tests) && npm run check
 	cargo clippy --workspace --all-targets --locked -- -D warnings

@@ -2,6 +2,6 @@ apiVersion: v2
 name: leveret
 description: A RabbitMQ-compatible AMQP 0.9.1 message broker
 type: application
-version: 0.4.0
-appVersion: "0.4.0"
+version: 0.5.0-dev
+appVersion: "0.5.0-dev"
 kubeVersion: ">=1.25.0-0"
