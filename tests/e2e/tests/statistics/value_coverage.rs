@@ -229,9 +229,10 @@ fn exercise_messaging(cluster: &Cluster, audit: &mut Audit) {
         }
         audit.observe(cluster);
     }
-    // On a busy machine, the queue can hibernate before a whole observation reaches it.
+    // On a busy machine, the queue can hibernate before a whole observation reaches it. Only a log
+    // entry wakes it. A purge is always one, whereas an empty get bypasses the log.
     until("the queue is seen awake", || {
-        client.get(1, "quorum", true).unwrap();
+        client.purge(1, "quorum").unwrap();
         let rows = cluster.api(1).get_json("queues/quorum/%2F/quorum/status");
         audit.record("replica", &rows);
         rows.as_array().unwrap().iter().any(|row| row["Hibernated"] == false)
