@@ -106,12 +106,10 @@ acceptance: build ## run one acceptance scenario: make acceptance SCENARIO=disk-
 chaos: ## kill, pause and partition three nodes under load: make chaos MINUTES=30 SEED=1
 	$(MAKE) acceptance SCENARIO=chaos ARGS='$(or $(MINUTES),30) $(or $(SEED),1)'
 
-upgrade-test: build-deps console ## upgrade three nodes under load, from a release and to a trial version: make upgrade-test FROM=TAG
+upgrade-test: build-deps console ## upgrade three nodes under load from a release, and roll them back: make upgrade-test FROM=TAG
 	cargo build --locked --workspace --bin leveret --bin leveretctl --bin acceptance
-	old=$(or $(OLD_BIN),$$($(scripts)/build-release.sh $(or $(FROM),2abfc716))); \
+	old=$(or $(OLD_BIN),$$($(scripts)/build-release.sh $(or $(FROM),55b46098))); \
 		LEVERET_BIN=$(target)/debug/leveret OLD_BIN=$$old $(target)/debug/acceptance upgrade
-	new=$$($(scripts)/build-release.sh next); \
-		LEVERET_BIN=$(target)/debug/leveret NEW_BIN=$$new $(target)/debug/acceptance upgrade
 
 golden: build-deps ## write the golden archives of a new release into tests/golden
 	cargo build --locked --workspace --bin leveret --bin leveretctl --bin write-golden

@@ -2,7 +2,6 @@
 # Builds the broker of another version in the development profile, and prints its path.
 #
 #   build-release.sh REVISION   a Git tag or commit
-#   build-release.sh next       the work tree with tests/next-version.patch
 #
 # All versions share one source and build directory in the cache, so dependencies are compiled once.
 set -euo pipefail
@@ -15,16 +14,10 @@ command -v rsync >/dev/null || crates/tools/xtask/scripts/apt-install.sh rsync >
 tree=$(mktemp -d)
 trap 'rm -rf "$tree"' EXIT
 
-if [ "$1" = next ]; then
-  name=next
-  rsync --archive --exclude=/.git --filter=':- .gitignore' ./ "$tree"
-  git -C "$tree" apply "$PWD/tests/next-version.patch"
-else
-  name=$(git rev-parse --quiet --verify "$1^{commit}") ||
-    { echo "cannot find release $1; run 'git fetch --tags', or pass OLD_BIN" >&2; exit 1; }
-  [ ! -x "$cache/$name/leveret" ] || { echo "$cache/$name/leveret" && exit; }
-  git archive "$name" | tar -x -C "$tree"
-fi
+name=$(git rev-parse --quiet --verify "$1^{commit}") ||
+  { echo "cannot find release $1; run 'git fetch --tags', or pass OLD_BIN" >&2; exit 1; }
+[ ! -x "$cache/$name/leveret" ] || { echo "$cache/$name/leveret" && exit; }
+git archive "$name" | tar -x -C "$tree"
 
 echo "building version $1" >&2
 # Cargo compares modification times, so exactly the files that differ must get a new one.

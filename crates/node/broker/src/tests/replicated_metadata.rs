@@ -72,7 +72,7 @@ async fn commands_apply_exactly_once_and_in_order() {
         role: NodeRole::Full,
         boot: 2,
         zone: None,
-        max_version: None,
+        max_version: Some(model::version::LATEST),
     });
     assert_eq!(apply(&fixture, entry(6, next_boot, 1, &[put])), ["1 created"]);
     let state = fixture.running.node.router.state();

@@ -26,8 +26,12 @@ impl Fixture {
     }
 
     fn with_settings(settings: &(impl Clone + Into<TypeSettings>)) -> Self {
+        Self::at_version(LATEST, settings)
+    }
+
+    fn at_version(version: u8, settings: &(impl Clone + Into<TypeSettings>)) -> Self {
         let mut fixture = Self { machine: QueueStateMachine::new(LATEST), last: BTreeMap::new() };
-        fixture.apply_internal(QueueCommand::Version(LATEST));
+        fixture.apply_internal(QueueCommand::Version(version));
         fixture.configure(settings);
         fixture
     }
@@ -617,13 +621,13 @@ fn unknown_command_kinds_are_rejected_with_a_reply() {
 
 #[test]
 fn snapshot_matches_golden() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::at_version(INITIAL, &Settings::new(Semantics::Quorum));
     fixture.apply_next(A, &[consume(A, 1, 1), publish(), publish(), publish()]);
     fixture.apply_next(B, &[QueueCommand::get(ConnectionId(9), AckMode::Client, u64::MAX)]);
     fixture.apply_next(B, &[move_step(7, MoveStep::Acquire, &[3])]);
-    let mut stream = Fixture::with_settings(&stream::settings(0));
+    let mut stream = Fixture::at_version(INITIAL, &stream::settings(0));
     stream.apply_next(A, &[consume(A, 1, 1), publish()]);
-    let mut delay = Fixture::with_settings(&delay::settings(None, None));
+    let mut delay = Fixture::at_version(INITIAL, &delay::settings(None, None));
     delay.apply_next(A, &[delay::schedule("5", "a"), delay::schedule("50", "b")]);
     delay.tick(10);
     // Written before queues had a balance, which therefore starts with the messages in it.

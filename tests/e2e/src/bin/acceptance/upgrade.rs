@@ -1,9 +1,9 @@
 //! `upgrade`: follows the upgrade runbook under confirmed load.
 //!
-//! `OLD_BIN` and `NEW_BIN` name the two brokers, and default to the one under test.
+//! `OLD_BIN` names the broker of the old release.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder, node_name, quorum_arguments};
@@ -18,17 +18,10 @@ use serde_json::json;
 
 use crate::Measurement;
 
-/// The feature flag of `tests/next-version.patch`, and what its nodes log for the new queue command
-/// and the new peer message.
-const REHEARSAL_FLAG: &str = "leveret_0.0.next";
-const REHEARSAL_LOGS: [&str; 2] = ["rehearsal: queue command", "rehearsal: peer message"];
-
 pub(crate) fn measure(backlog: usize) -> Measurement {
-    let [old, new] = ["OLD_BIN", "NEW_BIN"].map(|name| {
-        let path = std::env::var_os(name).map_or_else(e2e::node::binary, PathBuf::from);
-        fs::canonicalize(path).expect(name)
-    });
-    assert_ne!(old, new, "set OLD_BIN or NEW_BIN, or run `make upgrade-test`");
+    let old = std::env::var_os("OLD_BIN").expect("set OLD_BIN, or run `make upgrade-test`");
+    let old = fs::canonicalize(old).expect("OLD_BIN");
+    let new = fs::canonicalize(e2e::node::binary()).expect("the broker under test");
 
     let mut cluster = ClusterBuilder::new().prepare();
     for node in &mut cluster.nodes {
@@ -49,6 +42,7 @@ pub(crate) fn measure(backlog: usize) -> Measurement {
     } else {
         upgrade.roll_forward_and_back(&old, &new);
         upgrade.finalise(&new);
+        upgrade.assert_empty_node_is_refused(&old);
     }
     upgrade.assert_refused(&old, &new);
 
@@ -185,49 +179,34 @@ impl Upgrade {
 
     /// Upgrades the last node, and enables the new version.
     fn finalise(&mut self, new: &Path) {
-        let flags = self.cluster.api(1).get_json("feature-flags");
-        let is_rehearsal = flags.to_string().contains(REHEARSAL_FLAG);
-        let enable = |cluster: &Cluster, node| {
-            leveretctl(&cluster.api(node), &["enable_feature_flag", "all"]).code == 0
-        };
-        let set_field = |cluster: &Cluster| {
-            cluster.api(1).put("vhosts/rehearsal", &json!({ "rehearsal": 7 })).status
-        };
-        if is_rehearsal {
-            assert!(!enable(&self.cluster, 0) && !enable(&self.cluster, 1), "n0 is not upgraded");
+        // Node 0 runs the old release, and must not report success either.
+        for node in [0, 1] {
+            let refused = leveretctl(&self.cluster.api(node), &["enable_feature_flag", "all"]);
+            assert!(refused.code != 0 && refused.error.contains("older release"), "{refused:?}");
         }
         self.roll(0, new);
         self.runbook.run("Rebalance the leaders");
-        if is_rehearsal {
-            assert_eq!(set_field(&self.cluster), 400, "the new field is refused");
-            let problems = self.cluster.api(0).get_json("problems").to_string();
-            assert!(problems.contains("upgrade_not_finalised"), "{problems}");
-            for node in &self.cluster.nodes {
-                assert!(!node.log().contains("rehearsal: "), "a new format was used too early");
-            }
-        }
+        let is_reported = |cluster: &Cluster| {
+            leveretctl(&cluster.api(0), &["doctor"]).stdout.contains("enable_feature_flag all")
+        };
+        assert!(is_reported(&self.cluster), "doctor does not report the unfinalised upgrade");
         self.without_errors(0, |this| drop(this.runbook.run("Finalise the upgrade")));
+        until("doctor sees that the upgrade is final", || !is_reported(&self.cluster));
         self.exercise();
-        if is_rehearsal {
-            assert_eq!(set_field(&self.cluster), 201);
-            for node in 0..3 {
-                for text in REHEARSAL_LOGS {
-                    self.cluster.node(node).await_log(text);
-                }
-                self.roll(node, new);
-                assert_eq!(self.cluster.api(node).get_json("vhosts/rehearsal")["rehearsal"], 7);
-            }
-            self.assert_empty_old_node_is_refused();
+        // Each node must read back what it has stored in the new formats.
+        for node in 0..3 {
+            self.roll(node, new);
         }
     }
 
-    /// Starts the broker under test, which is the old one in a rehearsal, in place of node 2.
-    fn assert_empty_old_node_is_refused(&mut self) {
+    /// Starts the `old` release on an empty directory in place of node 2.
+    fn assert_empty_node_is_refused(&mut self, old: &Path) {
         assert!(self.cluster.node(2).stop().success());
-        let mut old = self.cluster.node(2).clone_config();
-        old.spawn();
-        assert!(!old.await_exit().success());
-        old.await_log("install the release that the other nodes run");
+        let mut empty = self.cluster.node(2).clone_config();
+        empty.binary = old.into();
+        empty.spawn();
+        assert!(!empty.await_exit().success());
+        empty.await_log("install the release that the other nodes run");
         self.cluster.start(2);
     }
 

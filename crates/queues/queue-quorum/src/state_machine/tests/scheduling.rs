@@ -50,7 +50,7 @@ fn settings_match_golden() {
 fn snapshot_matches_golden() {
     let by = GroupBy::Header("tenant".to_owned());
     let mut fixture =
-        Fixture::with_settings(&settings(by, GroupMode::Fair, RatePeriod::Second, false));
+        Fixture::at_version(INITIAL, &settings(by, GroupMode::Fair, RatePeriod::Second, false));
     let publish_for = |tenant: &str| publish_with_headers(&[("tenant", tenant)]);
     let get = || QueueCommand::get(ConnectionId(9), AckMode::Client, u64::MAX);
     fixture.apply_next(A, &[publish_for("a"), get(), settle(None, 1, Outcome::Retry)]);
