@@ -14,6 +14,7 @@ use metadata::objects::binding::{Binding, Destination};
 use metadata::objects::client_claim::ClientClaim;
 use metadata::objects::queue::{Location, Queue};
 use metadata::outcome::Outcome;
+use metadata::state::State;
 use model::id::NodeId;
 use model::refusal::{RefusalKind, code};
 use queue_shard::command::QueueCounts;
@@ -211,7 +212,7 @@ impl Gateway {
         match self.create_or_touch(&command).await {
             // These errors follow the check of the permissions.
             Err(Error { code: code::NOT_FOUND..=code::PRECONDITION_FAILED, .. })
-                if self.release_name(&command.name).await? =>
+                if self.take_over_name(&command).await? =>
             {
                 self.create_or_touch(&command).await
             }
@@ -247,12 +248,12 @@ impl Gateway {
         }
     }
 
-    /// Deletes the temporary queue `name` if a majority regards its node as down, so that a client of
-    /// that node can declare it again here. Should the node return, it cancels the queue's consumers.
-    /// Returns whether the queue is gone.
-    async fn release_name(&mut self, name: &str) -> Result<bool, Error> {
+    /// Replaces the temporary queue of the same name if a majority regards its node as down, so that
+    /// a client of that node can declare it again here. Should the node return, it cancels the
+    /// queue's consumers. Returns whether the earlier queue is gone.
+    async fn take_over_name(&mut self, command: &DeclareQueue) -> Result<bool, Error> {
         let VhostSession { state, vhost, .. } = self.phase.session()?;
-        let queue = state.queue(vhost, name).filter(|queue| !queue.durable);
+        let queue = state.queue(vhost, &command.name).filter(|queue| !queue.durable);
         let Some(queue) = queue.cloned() else { return Ok(false) };
         // The client may have noticed the failure before this node. Then the reply comes when it has.
         if let QueueReply::Counted(_) = self.probe(&queue).await? {
@@ -267,12 +268,24 @@ impl Gateway {
                 return Ok(is_gone);
             }
             if self.cx.cluster.is_down(queue.home).await {
-                self.reauthorize(Right::Configure, name).await?;
-                self.change_metadata(delete_command(&queue, None)).await?;
+                self.replace_queue(&queue, command).await?;
             } else {
                 tokio::time::sleep(TAKEOVER_POLL_INTERVAL).await;
             }
         }
+    }
+
+    /// Deletes `old` and declares its successor in one command, so that a refusal deletes nothing.
+    async fn replace_queue(&mut self, old: &Queue, new: &DeclareQueue) -> Result<(), Error> {
+        self.reauthorize(Right::Configure, &new.name).await?;
+        let session @ VhostSession { state, .. } = self.phase.session()?;
+        // The state machine checks neither permissions nor the limit of this node.
+        let (delete, mut draft) = (delete_command(old, None), State::clone(state));
+        draft.apply(delete.clone())?;
+        session.authorize(|access| draft.check_declare_queue(new, access)).await?;
+        self.cx.check_queue_limit(&draft)?;
+        let declare = Command::DeclareQueue(new.clone());
+        self.change_metadata(Command::Atomic(vec![delete, declare])).await.map(drop)
     }
 
     /// Marks an existing queue as used and builds its `declare-ok`. If the queue is being deleted,
