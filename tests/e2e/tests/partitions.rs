@@ -298,6 +298,97 @@ fn node_whose_links_are_reset_skips_no_temporary_queue() {
 }
 
 #[test]
+fn broken_link_skips_no_temporary_queue_of_a_healthy_node() {
+    for size in [2, 3] {
+        let cluster = ClusterBuilder::new().size(size).proxied().start();
+        // The publisher's node keeps its lease, whichever link fails.
+        let near = until_some("the metadata group has a leader", || cluster.metadata_leader());
+        let far = (near + 1) % size;
+        let [mut publisher, mut subscriber] = [near, far].map(|node| cluster.channel(node));
+        subscriber.declare_queue(1, "own", EXCLUSIVE, &table! {}).unwrap();
+        subscriber.consume(1, "own", "tag").unwrap();
+        publisher.confirm_select(1).unwrap();
+        let cut = |cluster: &Cluster, is_cut| {
+            cluster.cut(near, far, is_cut);
+            cluster.cut(far, near, is_cut);
+        };
+        cut(&cluster, true);
+        cluster.await_down(near, far);
+
+        publisher.publish_to_queue(1, "own", "held").unwrap();
+        // A correct node does nothing here. A faulty one would skip the queue after a second.
+        std::thread::sleep(Duration::from_secs(3));
+        cut(&cluster, false);
+
+        assert_eq!(publisher.collect_confirms(1, 1).unwrap().acked(), [1]);
+        assert_eq!(subscriber.await_delivery(1).unwrap().text(), "held");
+    }
+}
+
+#[test]
+fn only_a_subscriber_that_was_skipped_loses_its_channel() {
+    let mut cluster = ClusterBuilder::new().proxied().start();
+    let [mut skipped, mut idle] = ["skipped", "idle"].map(|queue| {
+        let mut client = cluster.channel(2);
+        client.declare_queue(1, queue, EXCLUSIVE, &table! {}).unwrap();
+        client.consume(1, queue, "tag").unwrap();
+        client
+    });
+    let mut publisher = cluster.channel(0);
+    publisher.confirm_select(1).unwrap();
+    cluster.isolate(2);
+    publisher.publish_to_queue(1, "skipped", "missed").unwrap();
+    assert_eq!(publisher.collect_confirms(1, 1).unwrap().acked(), [1]);
+    cluster.rejoin(2);
+
+    let error = skipped.await_failure(1);
+    assert!(matches!(error.reply(), Some((406, text)) if text.contains("missed messages")));
+    publisher.publish_to_queue(1, "idle", "received").unwrap();
+    assert_eq!(idle.await_delivery(1).unwrap().text(), "received");
+}
+
+#[test]
+fn late_requeue_of_a_fetched_message_is_ignored() {
+    let cluster = ClusterBuilder::new().proxied().start();
+    let mut home = cluster.channel(0);
+    home.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
+    home.publish_to_queue(1, "q", "job").unwrap();
+    let (mut first, mut second) = (cluster.channel(1), cluster.channel(1));
+    let refetch = |client: &mut Client, channel| {
+        cluster.reset_connections(0, 1);
+        cluster.await_depth(0, "q", 1);
+        until("the link is up", || cluster.channel(1).inspect_queue(1, "q").is_ok());
+        client.await_get_unacked(channel, "q").tag
+    };
+    let of_other_connection = first.await_get_unacked(1, "q").tag;
+    let of_other_channel = refetch(&mut second, 1);
+    second.open_channel(2).unwrap();
+    let current = refetch(&mut second, 2);
+
+    for (client, tag) in [(&mut first, of_other_connection), (&mut second, of_other_channel)] {
+        client.reject(1, tag, true).unwrap();
+        assert_eq!(client.inspect_queue(1, "q").unwrap().messages, 0);
+    }
+    second.reject(2, current, true).unwrap();
+    assert_eq!(second.inspect_queue(2, "q").unwrap().messages, 1);
+}
+
+#[test]
+fn a_refused_declaration_keeps_the_queue_of_an_unreachable_node() {
+    let mut cluster = ClusterBuilder::new().proxied().start();
+    let mut owner = cluster.channel(2);
+    owner.declare_queue(1, "q", 0, &table! {}).unwrap();
+    owner.publish_to_queue(1, "q", "kept").unwrap();
+    cluster.isolate(2);
+    let arguments = table! {"x-journal" => "misspelt"};
+    let error = cluster.channel(0).declare_queue(1, "q", DURABLE, &arguments).unwrap_err();
+    assert!(matches!(error.reply(), Some((406, text)) if text.contains("misspelt")), "{error:?}");
+    cluster.rejoin(2);
+    until("the link is up", || cluster.channel(0).inspect_queue(1, "q").is_ok());
+    assert_eq!(owner.await_get(1, "q").text(), "kept");
+}
+
+#[test]
 fn a_declaration_waits_to_learn_that_the_owner_of_its_name_is_gone() {
     let mut cluster = ClusterBuilder::new().proxied().start();
     let mut old = cluster.channel(2);

@@ -43,6 +43,18 @@ impl Cluster {
         nodes.map(|node| node.name.to_string()).collect()
     }
 
+    /// Returns whether `node` may be healthy although this node cannot reach it: the fault may lie
+    /// with this node, or with the link alone.
+    pub fn may_be_healthy(&self, node: NodeId) -> bool {
+        // Neither of two voters has a majority alone, so no probe is ever answered.
+        let (voters, _) = self.metadata_group.proposer.members();
+        let is_other_voter = voters == [self.local.node, node] || voters == [node, self.local.node];
+        let has_failed = self.absences.lock().get(&node).is_some_and(|absence| {
+            if is_other_voter { absence.is_presumed_down } else { absence.has_failed_probe }
+        });
+        !has_failed || self.may_be_cut_off()
+    }
+
     /// Probes the nodes that can host queues and are not connected, until this node stops.
     pub async fn detect_broken_links(self: Arc<Self>) {
         loop {
@@ -62,6 +74,7 @@ impl Cluster {
         if let Some(absence) = self.absences.lock().get_mut(&target) {
             let since = absence.running_since.unwrap_or_else(Instant::now);
             absence.running_since = responses.contains(&true).then_some(since);
+            absence.has_failed_probe = absence.running_since.is_none();
         }
     }
 

@@ -148,6 +148,8 @@ struct Absence {
     has_terminated: bool,
     /// The time since which the node has answered every probe through other peers.
     running_since: Option<Instant>,
+    /// The node has not answered the latest probe through any peer.
+    has_failed_probe: bool,
 }
 
 /// Node components and settings needed to construct a [`Cluster`].
@@ -535,6 +537,7 @@ impl Cluster {
                         is_presumed_down: false,
                         has_terminated: false,
                         running_since: None,
+                        has_failed_probe: false,
                     },
                 );
             }

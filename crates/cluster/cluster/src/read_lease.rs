@@ -215,7 +215,7 @@ impl Cluster {
     /// The lease can outlast the links by its whole duration.
     ///
     /// A voter among two cannot tell which node has failed, and assumes that it is the other one.
-    pub fn may_be_cut_off(&self) -> bool {
+    pub(crate) fn may_be_cut_off(&self) -> bool {
         let proposer = &self.metadata_group.proposer;
         let needs_majority = !is_in_every_majority(self.local.node, &proposer.members().0);
         (needs_majority && !proposer.has_majority()) || self.expects_more_links()

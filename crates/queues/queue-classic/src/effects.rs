@@ -34,7 +34,7 @@ impl ClassicQueue {
             match effect {
                 Effect::Deliver { consumer, seq, redelivered, delivery_count } => {
                     let Some(subscribed) = self.holders.consumer(consumer) else { continue };
-                    let no_ack = subscribed.view.no_ack;
+                    let no_ack = subscribed.is_untracked;
                     let recipient = Recipient::Consumer(consumer);
                     let pending =
                         PendingDelivery { seq, redelivered, delivery_count, no_ack, recipient };

@@ -1,10 +1,11 @@
 //! The holders of a classic queue's messages, which are consumers, gets and moves: subscription,
 //! cancellation, acquisition, detachment and timeouts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use client_api::request::{ChannelId, Error, Event, Outcome};
 use model::id::{ConnectionId, ConsumerId, Seq};
+use model::time::Millis;
 use queue_core::command::{Command as CoreCommand, Detach, Reply as CoreReply};
 use queue_core::queue::browse::HolderId;
 use queue_shard::command::{ConsumeRequest, ConsumeResult, MoveCommand, MoveStep, Settlement};
@@ -12,7 +13,7 @@ use queue_shard::context::{DeleteRequest, ShardContext};
 use queue_shard::credit::BaseCredit;
 use queue_shard::discards::DiscardReason;
 use queue_shard::outboxes::OutboxId;
-use queue_shard::rpc::command::{self, SeqRange};
+use queue_shard::rpc::command::{self, AckMode, SeqRange};
 use queue_shard::rpc::reply_to::ReplyTo;
 use queue_shard::rpc::response::Reply;
 use queue_shard::unacknowledged::Holder;
@@ -22,11 +23,18 @@ use super::ClassicQueue;
 use crate::outgoing::PendingDelivery;
 use crate::paging::Request;
 
+/// Overrides the consumer timeout for a tracked `no_ack` consumer, whose client may read as slowly
+/// as that of an untracked one.
+const NO_ACK_TIMEOUT: Millis = Millis(365 * 24 * 3_600_000);
+
 /// A consumer of this queue.
 #[derive(Debug)]
 pub(super) struct Consumer {
     pub(super) outbox: OutboxId,
     pub(super) view: ConsumerView,
+    /// Whether its messages leave the queue as they are delivered. A `no_ack` consumer on another
+    /// node is tracked, and that node acknowledges what it receives.
+    pub(super) is_untracked: bool,
     _credit: BaseCredit,
 }
 
@@ -47,6 +55,8 @@ pub(super) struct Holders {
     gets: BTreeMap<Seq, ConnectionId>,
     /// The messages that moves have acquired.
     moves: BTreeMap<Seq, ConnectionId>,
+    /// Whether the queue has missed confirmed messages, and has had no consumer to tell.
+    has_unreported_gap: bool,
 }
 
 impl Holders {
@@ -65,6 +75,23 @@ impl Holders {
 
     pub(super) fn on_fetched(&mut self, connection: ConnectionId, seq: Seq) {
         self.gets.insert(seq, connection);
+    }
+
+    /// Removes the fetched messages that `connection` does not hold from `ranges`. A failover or a
+    /// broken link requeues them, and another connection may have fetched them since.
+    pub(super) fn held_by(&self, connection: ConnectionId, ranges: &[SeqRange]) -> Vec<SeqRange> {
+        let mut held = Vec::new();
+        for range in ranges {
+            if range.holder.is_some() {
+                held.push(*range);
+                continue;
+            }
+            let gets = self.gets.range(range.first..).take_while(|(seq, _)| **seq <= range.last);
+            for (&seq, _) in gets.filter(|(_, holder)| **holder == connection) {
+                command::push_seq(&mut held, None, seq);
+            }
+        }
+        held
     }
 
     pub(super) fn on_settled(&mut self, ranges: &[SeqRange]) {
@@ -110,7 +137,17 @@ impl ClassicQueue {
     pub fn consume(&mut self, cx: &mut ShardContext, consume: ConsumeRequest) {
         self.stats.last_used_at = cx.now;
         let ConsumeRequest { spec, connection, credit, reply_to } = consume;
-        let subscription = spec.to_subscription(spec.acks.no_ack(), cx.consumer_window);
+        if std::mem::take(&mut self.holders.has_unreported_gap) {
+            // Without a subscription, an auto-delete queue keeps its messages for the next attempt.
+            reply_to.send(Reply::Consumed(ConsumeResult::Subscribed));
+            let (channel, error) = (spec.channel, self.gap_error());
+            return connection.sink.post_one(Event::CloseChannel { channel, error });
+        }
+        let is_untracked = spec.acks == AckMode::Untracked;
+        let mut subscription = spec.to_subscription(is_untracked, cx.consumer_window);
+        if spec.acks == AckMode::Node {
+            subscription.timeout = Some(NO_ACK_TIMEOUT);
+        }
         let reply =
             self.state_machine.apply(cx.now, CoreCommand::Consume(subscription), &mut cx.effects);
         if reply == CoreReply::ExclusiveUse {
@@ -132,7 +169,7 @@ impl ClassicQueue {
             timeout: timeout.map(|timeout| timeout.0),
         };
         let outbox = cx.outboxes.acquire(&connection);
-        let consumer = Consumer { outbox, view, _credit: credit };
+        let consumer = Consumer { outbox, view, is_untracked, _credit: credit };
         self.holders.consumers.insert(spec.consumer, Box::new(consumer));
         // The reply precedes the first deliveries, which are flushed at the end of the batch.
         if !reply_to.try_send(Reply::Consumed(ConsumeResult::Subscribed)) {
@@ -142,15 +179,15 @@ impl ClassicQueue {
         self.apply_effects(cx, None);
     }
 
-    /// Handles `basic.cancel`. Assigned but unsent messages are requeued. A `no_ack` consumer
+    /// Handles `basic.cancel`. Assigned but unsent messages are requeued. An untracked consumer
     /// instead receives them before the reply, because the state machine has already removed them.
     pub fn cancel(&mut self, cx: &mut ShardContext, consumer: ConsumerId, reply_to: ReplyTo) {
-        let Some(Consumer { view, .. }) = self.holders.consumer(consumer) else {
+        let Some(&Consumer { ref view, is_untracked, .. }) = self.holders.consumer(consumer) else {
             return reply_to.send(Reply::Cancelled(false));
         };
-        let ConsumerView { no_ack, connection, .. } = *view;
+        let connection = view.connection;
         let mut unsent = Vec::new();
-        if !no_ack {
+        if !is_untracked {
             for (seq, _) in self.outgoing.remove_consumers(|id| id == consumer) {
                 command::push_seq(&mut unsent, Some(consumer), seq);
             }
@@ -169,6 +206,26 @@ impl ClassicQueue {
             self.holders.cancelled.push((consumer, connection));
         }
         self.finish_cancellations(cx);
+    }
+
+    /// Closes the channels of the consumers, or that of the next one, because a confirmed publish
+    /// has skipped this queue.
+    pub(crate) fn on_skipped(&mut self, cx: &mut ShardContext) {
+        let consumers: BTreeSet<_> = self.holders.consumers.keys().copied().collect();
+        self.holders.has_unreported_gap = consumers.is_empty();
+        for &consumer in &consumers {
+            let event = |channel| Event::CloseChannel { channel, error: self.gap_error() };
+            self.notify_consumer(cx, consumer, event);
+        }
+        self.detach(cx, &Detach { consumers, ..Detach::default() });
+    }
+
+    fn gap_error(&self) -> Error {
+        Error::precondition(format!(
+            "queue '{}' in vhost '{}' missed messages while its node was unreachable; subscribe \
+             again, and use a quorum queue if no message may be missed",
+            self.spec.name, self.spec.vhost
+        ))
     }
 
     /// Applies a step of a move. Replies with the listed messages that the connection now holds, or

@@ -240,6 +240,11 @@ impl ClassicQueues {
         }
         match command {
             QueueCommand::Settle { ranges, outcome } => queue.settle(cx, &ranges, outcome),
+            QueueCommand::SettleFetched { connection, ranges, outcome } => {
+                let held = queue.holders.held_by(connection, &ranges);
+                queue.settle(cx, &held, outcome);
+            }
+            QueueCommand::Skipped => queue.on_skipped(cx),
             QueueCommand::Sent { consumer, messages, bytes } => {
                 queue.apply(cx, CoreCommand::Sent { consumer, messages, bytes });
             }

@@ -35,6 +35,11 @@ impl RemoteQueue {
         }
     }
 
+    fn update_doubt(&mut self, cx: &ShardContext, is_link_lost: bool) -> Option<Timestamp> {
+        let Placement::Home(home) = self.proxy.spec.placement else { return None };
+        self.proxy.client.update_doubt(cx, home, is_link_lost)
+    }
+
     fn on_node_up(&mut self, cx: &mut ShardContext, node: NodeBoot) {
         let term = match self.proxy.spec.placement {
             Placement::Paired(owner) if owner.active_node == Some(node) => owner.term,
@@ -51,7 +56,7 @@ impl RemoteQueue {
             _ => self.proxy.client.leader().is_some_and(|leader| leader.node == node),
         };
         if is_lost {
-            self.proxy.client.update_doubt(cx, true);
+            self.update_doubt(cx, true);
             self.proxy.client.set_leader(cx.now, &mut cx.outboxes, None);
         }
     }
@@ -98,8 +103,8 @@ impl RpcQueue for RemoteQueue {
             }
             QueueOp::RemoteCommands { batch } => self.send_to_journal(batch),
             QueueOp::Tick => {
+                self.update_doubt(cx, false);
                 let client = &mut self.proxy.client;
-                client.update_doubt(cx, false);
                 if client.leader().is_some_and(|home| self.transport.is_disk_full(home.node)) {
                     client.on_disk_full(cx.now);
                 }
@@ -124,7 +129,7 @@ impl RpcQueue for RemoteQueue {
     fn flush(&mut self, cx: &mut ShardContext) -> Option<Timestamp> {
         let has_home = self.journal().is_none();
         let next_cut_off_check = self.proxy.cancel_if_cut_off(cx, MAX_CUT_OFF_TIME, has_home);
-        let doubt_until = self.proxy.client.update_doubt(cx, false);
+        let doubt_until = self.update_doubt(cx, false);
         self.proxy.client.begin_flush(&mut cx.outboxes);
         while let Some((leader, batch)) = self.proxy.client.next_batch() {
             if leader.node == self.proxy.client.local_boot().node {

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use client_api::mailbox::Mailbox;
-use client_api::request::{Event, Flow};
+use client_api::request::{Event, Flow, Outcome};
 use journal_activation::file::JournalUid;
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
 use model::message::Message;
@@ -17,19 +17,21 @@ use queue_core::command::MAX_CUT_OFF_TIME;
 use queue_core::settings::{Semantics, Settings};
 use queue_shard::cluster_status::ClusterStatus;
 use queue_shard::command::{
-    ConfirmTarget, ConsumeRequest, Content, Enqueue, MoveCommand, MoveStep, QueueOp, ShardEvent,
+    ConfirmTarget, ConsumeRequest, Content, Enqueue, MoveCommand, MoveStep, QueueOp, Settlement,
+    ShardEvent,
 };
-use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
+use queue_shard::connection_handle::{ConnectionHandle, FanoutConfirm, InFlightBytes, OnComplete};
 use queue_shard::context::ShardContext;
 use queue_shard::credit::BaseCredit;
 use queue_shard::event_sink::EventSink;
 use queue_shard::queue_type::{Publisher, QueueType};
-use queue_shard::rpc::command::{AckMode, ConsumerSpec, QueueCommand};
+use queue_shard::rpc::command::{AckMode, ConsumerSpec, QueueCommand, SeqRange};
 use queue_shard::rpc::queues::RpcQueues;
 use queue_shard::rpc::reply_to::ReplyTo;
 use queue_shard::rpc::response::{QueueResponse, Reply};
 use queue_shard::rpc::transport::QueueTransport;
 use queue_shard::spec::{JournalOwner, Placement, QueueSpec};
+use tokio::sync::oneshot;
 
 use crate::local_queues::ClassicQueues;
 use crate::remote_queue::RemoteQueue;
@@ -102,6 +104,40 @@ fn spec(id: QueueId) -> QueueSpec {
     QueueSpec { id, settings: Settings::new(Semantics::Classic).into(), ..test_spec("") }
 }
 
+fn connection(mailbox: &Mailbox, is_mqtt: bool) -> Arc<ConnectionHandle> {
+    Arc::new(ConnectionHandle {
+        id: ConnectionId(1),
+        sink: EventSink::new(mailbox.clone()),
+        totals: Arc::default(),
+        in_flight: InFlightBytes::default(),
+        is_shovel: false.into(),
+        is_mqtt,
+        is_will: false,
+    })
+}
+
+fn consume_request(mailbox: &Mailbox, acks: AckMode, reply_to: ReplyTo) -> ConsumeRequest {
+    let connection = connection(mailbox, false);
+    let spec = ConsumerSpec {
+        node_boot: REMOTE,
+        connection: connection.id,
+        channel: 1,
+        consumer: ConsumerId(1),
+        tag: "tag".into(),
+        acks,
+        exclusive: false,
+        priority: 0,
+        timeout: None,
+        flow: Flow::Prefetch(0),
+        window: 0,
+        credit: 0,
+        arguments: amq_protocol_types::FieldTable::default().into(),
+        user: "guest".into(),
+        user_incarnation: 1,
+    };
+    ConsumeRequest { spec, connection, credit: BaseCredit::default(), reply_to }
+}
+
 struct Fixture {
     cx: ShardContext,
     link: Arc<Link>,
@@ -152,15 +188,12 @@ impl Fixture {
     }
 
     fn publish(&mut self, number: u64) {
-        let connection = Arc::new(ConnectionHandle {
-            id: ConnectionId(1),
-            sink: EventSink::new(self.mailbox.clone()),
-            totals: Arc::default(),
-            in_flight: InFlightBytes::default(),
-            is_shovel: false.into(),
-            is_mqtt: self.is_mqtt,
-            is_will: false,
-        });
+        let confirm = ConfirmTarget::Confirm { channel: 1, number, requires_queue: false };
+        self.publish_with(confirm);
+    }
+
+    fn publish_with(&mut self, confirm_target: ConfirmTarget) {
+        let connection = connection(&self.mailbox, self.is_mqtt);
         let enqueue = Enqueue {
             queue: QUEUE,
             content: Content::Owned(Message::from_parts("", "q", &[0, 0], b"x")),
@@ -169,7 +202,7 @@ impl Fixture {
             ttl: None,
             restored: None,
             is_expendable: false,
-            confirm_target: ConfirmTarget::Confirm { channel: 1, number, requires_queue: false },
+            confirm_target,
         };
         let publisher = Publisher { connection: Some(&connection), is_charged: false };
         self.remote.publish(&mut self.cx, publisher, enqueue);
@@ -184,6 +217,7 @@ impl Fixture {
         for (confirms, _) in self.cx.batch_confirms.drain(..) {
             confirms.send();
         }
+        self.cx.outboxes.flush();
     }
 
     /// Delivers traffic until there is none. Returns the number of round trips.
@@ -225,6 +259,44 @@ impl Fixture {
         self.home.on_shard_event(&mut self.cx, ShardEvent::NodeUp(REMOTE));
         self.remote.on_shard_event(&mut self.cx, ShardEvent::NodeUp(HOME));
         self.exchange();
+    }
+
+    /// Subscribes on the home node or the remote one, and returns the consumer's mailbox.
+    fn consume(&mut self, acks: AckMode, is_remote: bool) -> Mailbox {
+        let (mailbox, (reply_to, _reply_rx)) = (Mailbox::new(), ReplyTo::channel());
+        let mut consume = consume_request(&mailbox, acks, reply_to);
+        if is_remote {
+            self.remote.handle(&mut self.cx, QUEUE, QueueOp::Consume(Box::new(consume)));
+            self.exchange();
+        } else {
+            consume.spec.connection = ConnectionId::new(1, 1, 1);
+            self.home.handle(&mut self.cx, QUEUE, QueueOp::Consume(Box::new(consume)));
+        }
+        mailbox
+    }
+
+    /// Returns the deliveries and the channel closures that `mailbox` has received.
+    fn take_received(&mut self, mailbox: &Mailbox) -> Vec<&'static str> {
+        self.cx.outboxes.flush();
+        let mut events = Vec::new();
+        mailbox.take_events(&mut events);
+        let names = events.iter().filter_map(|event| match event {
+            Event::Deliver(_) => Some("deliver"),
+            Event::CloseChannel { .. } => Some("close"),
+            _ => None,
+        });
+        names.collect()
+    }
+
+    fn request(&mut self, command: QueueCommand) -> Option<Reply> {
+        let (reply_to, mut reply_rx) = ReplyTo::channel();
+        self.remote.handle(&mut self.cx, QUEUE, QueueOp::Request(command, reply_to));
+        self.exchange();
+        reply_rx.try_recv().ok()
+    }
+
+    fn unsettled(&self) -> u64 {
+        self.home.queues[&QUEUE].state_machine.unsettled_count()
     }
 
     fn stored(&self) -> u64 {
@@ -504,34 +576,7 @@ async fn a_cut_off_consumer_is_cancelled_before_its_paired_queue_expires() {
         let Fixture { cx, home, remote, mailbox, .. } = &mut fixture;
         home.open(cx, paired.clone());
         remote.handle(cx, QUEUE, QueueOp::Configure(Box::new(paired)));
-        let connection = Arc::new(ConnectionHandle {
-            id: ConnectionId(1),
-            sink: EventSink::new(mailbox.clone()),
-            totals: Arc::default(),
-            in_flight: InFlightBytes::default(),
-            is_shovel: false.into(),
-            is_mqtt: false,
-            is_will: false,
-        });
-        let spec = ConsumerSpec {
-            node_boot: NodeBoot { node: NodeId(2), boot: 1 },
-            connection: connection.id,
-            channel: 1,
-            consumer: ConsumerId(1),
-            tag: "tag".into(),
-            acks: AckMode::Client,
-            exclusive: false,
-            priority: 0,
-            timeout: None,
-            flow: Flow::Prefetch(1),
-            window: 0,
-            credit: 0,
-            arguments: amq_protocol_types::FieldTable::default().into(),
-            user: "guest".into(),
-            user_incarnation: 1,
-        };
-        let (credit, reply_to) = (BaseCredit::default(), ReplyTo::None);
-        let consume = ConsumeRequest { spec, connection, credit, reply_to };
+        let consume = consume_request(mailbox, AckMode::Client, ReplyTo::None);
         remote.handle(cx, QUEUE, QueueOp::Consume(Box::new(consume)));
         fixture.exchange();
 
@@ -552,5 +597,132 @@ async fn a_cut_off_consumer_is_cancelled_before_its_paired_queue_expires() {
             assert_eq!(matches!(events[..], [Event::ConsumerCancelled { .. }]), is_cancelled);
         }
         assert!(home.queues[&QUEUE].next_deadline().unwrap() > cx.now);
+    }
+}
+
+#[tokio::test]
+async fn a_no_ack_delivery_stays_in_its_queue_until_the_node_has_received_it() {
+    for is_paired in [false, true] {
+        let mut fixture = Fixture::new(QUEUE);
+        if is_paired {
+            fixture.configure_pair(1);
+            fixture.advance(Millis(1000), true);
+        }
+        let consumer = fixture.consume(AckMode::Node, true);
+        fixture.publish(1);
+        fixture.exchange();
+        assert_eq!(fixture.take_received(&consumer), ["deliver"]);
+        assert_eq!((fixture.stored(), fixture.unsettled()), (0, 0));
+
+        fixture.publish(2);
+        fixture.apply_commands();
+        fixture.disconnect();
+        assert_eq!(fixture.stored(), 1);
+        fixture.reconnect();
+        // Only the consumer of a pair resubscribes.
+        assert_eq!(fixture.take_received(&consumer).len(), usize::from(is_paired));
+        assert_eq!((fixture.stored(), fixture.unsettled()), (u64::from(!is_paired), 0));
+    }
+}
+
+#[tokio::test]
+async fn a_former_holder_cannot_settle_a_fetched_message() {
+    for outcome in [Outcome::Accept, Outcome::Return, Outcome::Discard] {
+        let mut fixture = Fixture::new(QUEUE);
+        fixture.publish(1);
+        let [former, current] = [1, 2].map(|counter| ConnectionId::new(2, 1, counter));
+        let get = |connection| QueueCommand::get(connection, AckMode::Client, u64::MAX);
+        let settle = |connection| QueueCommand::SettleFetched {
+            connection,
+            ranges: vec![SeqRange::single(None, Seq(1))],
+            outcome: Settlement::Client(outcome),
+        };
+        assert!(matches!(fixture.request(get(former)), Some(Reply::GetOk { .. })));
+        fixture.disconnect();
+        fixture.reconnect();
+        assert!(matches!(fixture.request(get(current)), Some(Reply::GetOk { .. })));
+        fixture.request(settle(former));
+        assert_eq!(fixture.unsettled(), 1, "{outcome:?}");
+        fixture.request(settle(current));
+        assert_eq!(fixture.unsettled(), 0, "{outcome:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_subscriber_is_told_only_if_a_confirmed_publish_has_missed_its_queue() {
+    type Scenario = fn(&mut Fixture);
+    let scenarios: [(Scenario, &[&str]); 5] = [
+        (Fixture::disconnect, &["deliver"]),
+        (|it| (it.publish(1), it.disconnect()).1, &["close"]),
+        (|it| (it.disconnect(), it.publish(1), it.publish(2)).2, &["close"]),
+        // Only the response is lost.
+        (|it| (it.publish(1), it.apply_commands(), it.disconnect()).2, &["deliver"; 2]),
+        (|it| (it.disconnect(), it.publish_with(ConfirmTarget::None)).1, &["deliver"]),
+    ];
+    for (index, (scenario, expected)) in scenarios.into_iter().enumerate() {
+        let mut fixture = Fixture::with_durability(false);
+        let subscriber = fixture.consume(AckMode::Untracked, false);
+        scenario(&mut fixture);
+        fixture.advance(Millis(1000), true);
+        // The notice survives a reconnection that fails before it arrives.
+        fixture.remote.on_shard_event(&mut fixture.cx, ShardEvent::NodeUp(HOME));
+        fixture.remote.flush(&mut fixture.cx, QUEUE);
+        fixture.disconnect();
+        fixture.advance(Millis(60_000), true);
+        fixture.reconnect();
+        fixture.publish(3);
+        fixture.exchange();
+        assert_eq!(fixture.take_received(&subscriber), expected, "scenario {index}");
+    }
+}
+
+#[tokio::test]
+async fn a_publish_that_times_out_on_a_live_link_is_reported_only_if_it_was_lost() {
+    for (has_arrived, expected) in [(true, "deliver"), (false, "close")] {
+        let mut fixture = Fixture::with_durability(false);
+        let subscriber = fixture.consume(AckMode::Untracked, false);
+        fixture.publish(1);
+        if has_arrived {
+            fixture.apply_commands();
+        }
+        fixture.link.commands.lock().clear();
+        fixture.link.responses.lock().clear();
+        fixture.advance(Millis(31_000), true);
+        assert_eq!(fixture.take_confirmed(), [1]);
+        fixture.exchange();
+        assert_eq!(fixture.take_received(&subscriber), [expected]);
+    }
+}
+
+#[tokio::test]
+async fn a_queue_without_consumers_reports_its_gap_to_the_next_one() {
+    for is_remote in [false, true] {
+        let mut fixture = Fixture::with_durability(false);
+        fixture.disconnect();
+        fixture.publish(1);
+        fixture.advance(Millis(1000), true);
+        fixture.reconnect();
+        fixture.publish(2);
+        fixture.exchange();
+        for expected in ["close", "deliver"] {
+            let subscriber = fixture.consume(AckMode::Client, is_remote);
+            assert_eq!(fixture.take_received(&subscriber), [expected]);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_mandatory_publish_is_refused_if_it_skips_all_its_queues() {
+    for (is_mandatory, skipped) in [(true, 2), (true, 3), (false, 3)] {
+        let mut fixture = Fixture::with_durability(false);
+        let (outcome_tx, mut outcome_rx) = oneshot::channel();
+        let fanout = FanoutConfirm::new(3, is_mandatory, OnComplete::Wake(outcome_tx));
+        for _ in 0..skipped {
+            fixture.publish_with(ConfirmTarget::Fanout(Arc::clone(&fanout)));
+        }
+        fixture.disconnect();
+        fixture.advance(Millis(1000), true);
+        (skipped..3).for_each(|_| fanout.complete_one(None));
+        assert_eq!(outcome_rx.try_recv().unwrap().is_some(), is_mandatory && skipped == 3);
     }
 }

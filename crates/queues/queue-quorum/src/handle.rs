@@ -99,8 +99,12 @@ impl ClusterStatus for NodeClusterHandle {
         self.cluster.has_current_metadata()
     }
 
-    fn may_be_cut_off(&self) -> bool {
-        self.cluster.may_be_cut_off()
+    fn may_be_healthy(&self, node: NodeId) -> bool {
+        self.cluster.may_be_healthy(node)
+    }
+
+    fn cluster_version(&self) -> u8 {
+        self.cluster.version()
     }
 
     fn may_consume(&self, user: &str, incarnation: u64, queue: &QueueSpec) -> bool {
@@ -178,10 +182,6 @@ impl ReplicaHost for NodeClusterHandle {
 
     fn send_budget(&self) -> &Pool {
         &self.send_budget
-    }
-
-    fn cluster_version(&self) -> u8 {
-        self.cluster.version()
     }
 
     fn halt_replica(&self, queue: QueueId) {

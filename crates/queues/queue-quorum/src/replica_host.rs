@@ -31,9 +31,6 @@ pub trait ReplicaHost: QueueTransport {
     /// Bounds the commands that this node has sent to all Raft groups and that are not yet applied.
     fn send_budget(&self) -> &Pool;
 
-    /// The [cluster version](model::version).
-    fn cluster_version(&self) -> u8;
-
     /// Stops the local replica of a queue at an entry that needs a newer release. The replica keeps
     /// its data and resumes when the node is upgraded.
     fn halt_replica(&self, queue: QueueId);

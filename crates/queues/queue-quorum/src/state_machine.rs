@@ -508,7 +508,8 @@ impl QueueStateMachine {
                     cx.reply(Reply::Lost);
                 }
             }
-            QueueCommand::Noop => {}
+            // The last two are sent only to classic queues.
+            QueueCommand::Noop | QueueCommand::SettleFetched { .. } | QueueCommand::Skipped => {}
             QueueCommand::Configure(settings) => {
                 // The leader encoded the settings in a version that all members support.
                 if let Ok(settings) = model::codec::decode(&settings) {

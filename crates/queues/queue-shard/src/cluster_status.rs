@@ -3,7 +3,7 @@
 use std::fmt;
 
 use model::flow::FlowReason;
-use model::id::QueueId;
+use model::id::{NodeId, QueueId};
 
 use crate::spec::QueueSpec;
 
@@ -25,10 +25,14 @@ pub trait ClusterStatus: fmt::Debug + Send + Sync + 'static {
     /// Whether this node has applied every completed change of the metadata.
     fn has_current_metadata(&self) -> bool;
 
-    /// Whether this node has no links to a majority, or is still restoring its other links. A node
-    /// that it cannot reach may then be healthy.
-    fn may_be_cut_off(&self) -> bool {
+    /// Whether `node`, which this node cannot reach, may be healthy.
+    fn may_be_healthy(&self, _node: NodeId) -> bool {
         false
+    }
+
+    /// The [cluster version](model::version).
+    fn cluster_version(&self) -> u8 {
+        model::version::LATEST
     }
 
     /// Whether this node's metadata lets the given incarnation of `user` consume from `queue`.

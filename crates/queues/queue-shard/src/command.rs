@@ -264,14 +264,15 @@ impl ConfirmTarget {
     }
 
     /// Whether a publish to a deleted queue is confirmed, like one that has no route. That would
-    /// mislead the publisher of a mandatory message.
+    /// mislead the publisher of a mandatory message that no other queue takes, so a fan-out counts
+    /// the queues for which this returns `true`.
     pub fn accepts_deleted_queue(&self, connection: Option<&ConnectionHandle>) -> bool {
-        let requires_queue = match self {
-            Self::Confirm { requires_queue, .. } => *requires_queue,
-            Self::Fanout(fanout) => fanout.requires_queues,
-            Self::None | Self::Forwarder(_) => false,
-        };
-        !requires_queue && !connection.is_some_and(ConnectionHandle::is_shovel)
+        match self {
+            _ if connection.is_some_and(ConnectionHandle::is_shovel) => false,
+            Self::Confirm { requires_queue, .. } => !requires_queue,
+            Self::Fanout(fanout) => fanout.try_miss_queue(),
+            Self::None | Self::Forwarder(_) => true,
+        }
     }
 
     /// Whether a publish is confirmed without a temporary queue that cannot be reached. The rule is

@@ -179,8 +179,8 @@ pub struct FanoutConfirm {
     remaining: AtomicU32,
     /// The first refusal.
     refusal: OnceLock<FlowCause>,
-    /// Whether a queue that has been deleted counts as a refusal.
-    pub(crate) requires_queues: bool,
+    /// How many more queues may turn out to be deleted or skipped without a refusal.
+    spare_queues: AtomicU32,
     on_complete: Mutex<Option<OnComplete>>,
 }
 
@@ -194,18 +194,25 @@ pub enum OnComplete {
 }
 
 impl FanoutConfirm {
-    /// Expects `count` results. Completes immediately if `count` is 0.
-    pub fn new(count: u32, requires_queues: bool, on_complete: OnComplete) -> Arc<Self> {
+    /// Expects `count` results. Completes immediately if `count` is 0. With `requires_queue`, at least
+    /// one queue must take the message.
+    pub fn new(count: u32, requires_queue: bool, on_complete: OnComplete) -> Arc<Self> {
         let fanout = Arc::new(Self {
             remaining: AtomicU32::new(count),
             refusal: OnceLock::new(),
-            requires_queues,
+            spare_queues: AtomicU32::new(count.saturating_sub(requires_queue.into())),
             on_complete: Mutex::new(Some(on_complete)),
         });
         if count == 0 {
             fanout.finish();
         }
         fanout
+    }
+
+    /// Records that a queue misses the message, unless it is the last one and one is required.
+    pub(crate) fn try_miss_queue(&self) -> bool {
+        let take = |spare: u32| spare.checked_sub(1);
+        self.spare_queues.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
     }
 
     /// Records one queue's result. `None` means that the message is stored with the requested

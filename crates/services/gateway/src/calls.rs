@@ -39,6 +39,7 @@ use metadata::{arguments, scheduling};
 use model::id::{ConsumerId, QueueId, Seq};
 use model::refusal::code;
 use model::time::Millis;
+use model::version::V2;
 use queue_shard::command::{Batch, Command, ConsumeRequest, ConsumeResult, Settlement};
 use queue_shard::rpc::command::{AckMode, ConsumerSpec, QueueCommand, SeqRange};
 use queue_shard::rpc::reply_to::ReplyTo;
@@ -104,7 +105,10 @@ impl Gateway {
             Request::Get { channel, queue, no_ack, max_bytes } => {
                 self.get(channel, &queue, no_ack, max_bytes).await
             }
-            Request::Commit { publishes, settlements, .. } => {
+            Request::Commit { channel, publishes, mut settlements } => {
+                for (unsettled, _) in &mut settlements {
+                    self.consumers.release_fetched(channel, unsettled);
+                }
                 self.commit(publishes, settlements).await.map(done)
             }
             Request::Closing => {
@@ -324,6 +328,9 @@ impl Gateway {
         match self.call_shard(id, QueueCommand::get(self.id(), acks, max_bytes)).await? {
             QueueReply::GetOk { seq, redelivered, message, remaining } => {
                 self.accept_fetched(&record, seq, no_ack).await?;
+                if !no_ack {
+                    self.consumers.on_fetched(channel, id, seq);
+                }
                 let delivery =
                     Delivery { channel, consumer: None, queue: id, seq, redelivered, message };
                 self.trace_delivery(&delivery);
@@ -364,9 +371,39 @@ impl Gateway {
             Ok(()) => return result,
             Err(_) => Settlement::Client(Outcome::Return),
         };
-        let ranges = vec![SeqRange::single(None, seq)];
-        self.outbox.stage(queue.id, QueueCommand::Settle { ranges, outcome });
+        self.stage_settlement(queue.id, vec![SeqRange::single(None, seq)], outcome);
         result
+    }
+
+    /// A classic queue is told which connection settles a fetched message, because it may have
+    /// given that message to another.
+    pub(super) fn stage_settlement(
+        &mut self,
+        queue: QueueId,
+        ranges: Vec<SeqRange>,
+        outcome: Settlement,
+    ) {
+        let names_holder = ranges.iter().any(|range| range.holder.is_none())
+            && self.cx.router.state().queue_by_id(queue).is_some_and(|it| !it.has_raft_group())
+            && self.cx.cluster.version() >= V2;
+        let command = if names_holder {
+            QueueCommand::SettleFetched { connection: self.id(), ranges, outcome }
+        } else {
+            QueueCommand::Settle { ranges, outcome }
+        };
+        self.outbox.stage(queue, command);
+    }
+
+    /// How the deliveries of `queue` to a consumer are acknowledged.
+    fn ack_mode(&self, queue: &Queue, no_ack: bool) -> AckMode {
+        let cluster = &self.cx.cluster;
+        // Before version 2, a classic queue may ignore the mode and remove what it delivers.
+        let can_track = || queue.has_raft_group() || cluster.version() >= V2;
+        match no_ack {
+            false => AckMode::Client,
+            true if !queue.is_local_to(cluster.local.node) && can_track() => AckMode::Node,
+            true => AckMode::Untracked,
+        }
     }
 
     async fn consume(&mut self, mut consume: Consume) -> Result<Reply, Error> {
@@ -435,7 +472,7 @@ impl Gateway {
             channel: consume.channel,
             consumer,
             tag: consume.tag,
-            acks: ack_mode(&queue, consume.no_ack),
+            acks: self.ack_mode(&queue, consume.no_ack),
             exclusive: consume.exclusive && holds_messages,
             priority,
             timeout,
@@ -534,14 +571,4 @@ fn check_no_ack(queue: &Queue) -> Result<(), Error> {
          turn off automatic acknowledgement, and acknowledge each message after processing it",
         queue.name, queue.vhost
     )))
-}
-
-/// How the deliveries of `queue` to a consumer are acknowledged.
-fn ack_mode(queue: &Queue, no_ack: bool) -> AckMode {
-    match no_ack {
-        false => AckMode::Client,
-        true if queue.has_raft_group() => AckMode::Node,
-        // No other node would resend the deliveries of a classic queue.
-        true => AckMode::Untracked,
-    }
 }

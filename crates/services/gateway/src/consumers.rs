@@ -6,7 +6,7 @@ use std::sync::Arc;
 use client_api::request::{ChannelId, Consume, Error, Flow, Reply, Unsettled};
 use metadata::access::Access;
 use metadata::objects::queue::Queue;
-use model::id::{ConsumerId, QueueId};
+use model::id::{ConsumerId, QueueId, Seq};
 use queue_core::command::Detach;
 use queue_shard::credit::BaseCredit;
 use queue_shard::rpc::command::QueueCommand;
@@ -36,6 +36,8 @@ pub(crate) struct Consumers {
     slots: Pool,
     /// The queues in which this connection may have consumers or messages.
     used_queues: BTreeSet<QueueId>,
+    /// The channel that has last fetched each unsettled message. Queues know only the connection.
+    fetched: BTreeMap<(QueueId, Seq), ChannelId>,
     /// Consumers and fetched messages of closed channels. Collected before staging, so that all
     /// channels of a closing connection reach each queue as one command.
     detached: BTreeMap<QueueId, Detach>,
@@ -55,6 +57,7 @@ impl Consumers {
             cx,
             record,
             used_queues: BTreeSet::new(),
+            fetched: BTreeMap::new(),
             detached: BTreeMap::new(),
             unsubscribed: BTreeSet::new(),
             reply_addresses: BTreeMap::new(),
@@ -104,13 +107,33 @@ impl Consumers {
         &self.used_queues
     }
 
+    pub(crate) fn on_fetched(&mut self, channel: ChannelId, queue: QueueId, seq: Seq) {
+        self.fetched.insert((queue, seq), channel);
+    }
+
+    /// Forgets the fetched messages that `channel` gives up. Removes those from `unsettled` that a
+    /// failure has requeued, and another channel has fetched since.
+    pub(crate) fn release_fetched(&mut self, channel: ChannelId, unsettled: &mut Vec<Unsettled>) {
+        if self.fetched.is_empty() {
+            return;
+        }
+        unsettled.retain(|&Unsettled { queue, seq, consumer }| {
+            let holder = self.fetched.get(&(queue, seq)).copied().filter(|_| consumer.is_none());
+            if holder == Some(channel) {
+                self.fetched.remove(&(queue, seq));
+            }
+            holder.is_none_or(|holder| holder == channel)
+        });
+    }
+
     pub(crate) fn on_channel_closed(
         &mut self,
         channel: ChannelId,
         consumers: Vec<(ConsumerId, QueueId)>,
-        unsettled: Vec<Unsettled>,
+        mut unsettled: Vec<Unsettled>,
     ) {
         self.cancel_replies(channel);
+        self.release_fetched(channel, &mut unsettled);
         self.detach_holders(unsettled);
         for (consumer, queue) in consumers {
             self.record.remove_consumer(consumer);

@@ -254,12 +254,8 @@ impl Gateway {
                 self.delivery_counters(run[0].queue).ack += run.len() as u64;
             }
         }
-        let settle = |unsettled: Vec<Unsettled>| QueueCommand::Settle {
-            ranges: to_ranges(unsettled),
-            outcome,
-        };
         if unsettled.iter().all(|delivery| delivery.queue == queue) {
-            return self.outbox.stage(queue, settle(unsettled));
+            return self.stage_settlement(queue, to_ranges(unsettled), outcome);
         }
         let mut by_queue: Vec<(QueueId, Vec<Unsettled>)> = Vec::new();
         for delivery in unsettled {
@@ -269,7 +265,7 @@ impl Gateway {
             }
         }
         for (queue, unsettled) in by_queue {
-            self.outbox.stage(queue, settle(unsettled));
+            self.stage_settlement(queue, to_ranges(unsettled), outcome);
         }
     }
 
@@ -438,7 +434,10 @@ impl ClientSession for Gateway {
             self.consumers.stage_detached(&mut self.outbox);
         }
         match request {
-            Request::Settle { unsettled, outcome, .. } => self.settle(unsettled, outcome),
+            Request::Settle { channel, mut unsettled, outcome } => {
+                self.consumers.release_fetched(channel, &mut unsettled);
+                self.settle(unsettled, outcome);
+            }
             Request::RequireGrants { consumer, queue } => {
                 self.outbox.stage(queue, QueueCommand::Limit { consumer });
             }

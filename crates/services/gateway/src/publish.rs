@@ -446,19 +446,19 @@ impl Gateway {
             self.confirm_unrouted(mode);
             return Ok(());
         }
-        // Among several targets, one that has just been deleted is normal.
-        let requires_queue = targets.len() == 1
-            && (publish.mandatory || publish.options.as_ref().is_some_and(|it| it.requires_queue));
+        let requires_queue =
+            publish.mandatory || publish.options.as_ref().is_some_and(|it| it.requires_queue);
         let confirm_target = self.confirm_target(mode, targets.len(), requires_queue);
         let state = &self.phase.session()?.state;
         self.outbox.stage_enqueues(state, publish.message, options, targets, confirm_target);
         Ok(())
     }
 
-    /// Whether `target` is a temporary queue on a node that is not connected.
+    /// Whether `target` is a temporary queue on a node that has failed.
     fn is_skipped(&self, target: Target) -> bool {
         let queue = || self.phase.as_open()?.state.queue_by_id(target.id);
-        !target.durable && queue().is_some_and(|queue| self.is_home_down(queue))
+        let has_failed = |home| !self.cx.cluster.may_be_healthy(home);
+        !target.durable && queue().is_some_and(|it| self.is_home_down(it) && has_failed(it.home))
     }
 
     /// Refuses a publish that has waited in vain for the lease. Without confirms, only an error can

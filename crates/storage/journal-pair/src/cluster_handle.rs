@@ -82,8 +82,12 @@ impl ClusterStatus for PairClusterHandle {
         self.inner.has_current_metadata()
     }
 
-    fn may_be_cut_off(&self) -> bool {
-        self.inner.may_be_cut_off()
+    fn may_be_healthy(&self, node: NodeId) -> bool {
+        self.inner.may_be_healthy(node)
+    }
+
+    fn cluster_version(&self) -> u8 {
+        self.inner.cluster_version()
     }
 
     fn may_consume(&self, user: &str, incarnation: u64, queue: &QueueSpec) -> bool {

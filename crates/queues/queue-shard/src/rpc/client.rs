@@ -51,6 +51,7 @@ use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
 use model::mqtt::is_subscription_queue;
 use model::sequencing::{NodeBoot, ResendBuffer};
 use model::time::{Millis, Timestamp};
+use model::version;
 use serde::{Deserialize, Serialize};
 
 use self::waiter::Destination;
@@ -112,6 +113,16 @@ impl PendingCommand {
     fn withdraw(&mut self) -> (QueueCommand, Waiter) {
         let command = std::mem::replace(&mut self.command, QueueCommand::Noop);
         (command, std::mem::replace(&mut self.waiter, Waiter::None))
+    }
+
+    /// Fails a publish. If that confirms it, [`QueueCommand::Skipped`] takes its number.
+    fn fail_publish(&mut self, queue: &Destination) {
+        if let (command, Waiter::Publisher(publish)) = self.withdraw() {
+            let is_reported = queue.cluster_version >= version::V2 && publish.has_confirm();
+            if publish.fail(queue, &command, QueueUnavailable) && is_reported {
+                self.command = QueueCommand::Skipped;
+            }
+        }
     }
 
     fn is_publish(&self) -> bool {
@@ -201,6 +212,7 @@ impl QueueClient {
                 name: Arc::clone(&spec.name),
                 is_temporary: !spec.durable,
                 doubt_until: None,
+                cluster_version: version::INITIAL,
                 is_stored_session: spec.durable && is_subscription_queue(&spec.name),
                 is_private: Origin::from(spec).is_private,
             },
@@ -329,7 +341,9 @@ impl QueueClient {
             self.push(now, QueueCommand::Hello, Waiter::None);
         }
         match &command {
-            QueueCommand::Settle { ranges, .. } => self.on_settled(ranges),
+            QueueCommand::Settle { ranges, .. } | QueueCommand::SettleFetched { ranges, .. } => {
+                self.on_settled(ranges);
+            }
             QueueCommand::Grant { consumer, count } => {
                 if let Some(state) = self.consumers.get_mut(consumer) {
                     state.add_grant(*count);
@@ -714,6 +728,14 @@ impl QueueClient {
             QueueEvent::GrantUnused { consumer, count } => {
                 self.return_grant(outboxes, consumer, count);
             }
+            QueueEvent::Interrupted { code, text } => {
+                for consumer in self.consumers.keys().copied().collect::<Vec<_>>() {
+                    let error = Error::new(code, text.clone());
+                    let event = |channel| Event::CloseChannel { channel, error };
+                    self.notify_consumer(outboxes, consumer, event);
+                    self.remove_consumer(outboxes, consumer);
+                }
+            }
         }
     }
 
@@ -870,10 +892,8 @@ impl QueueClient {
             if index >= deleted && pending.outwaits(&self.destination) {
                 continue;
             }
-            if let (command, Waiter::Publisher(publish)) = pending.withdraw() {
-                publish.fail(&self.destination, &command, QueueUnavailable);
-                refused += 1;
-            }
+            pending.fail_publish(&self.destination);
+            refused += 1;
         }
         self.after_deletion.retain(PendingCommand::is_publish);
         self.parked.retain(PendingCommand::is_publish);

@@ -132,6 +132,12 @@ pub enum QueueCommand {
     ForgetKeys { keep: u32 },
     /// Like `ConnectionLost`, for a connection of any node. Its deliveries do not count as failed.
     Evict { connection: ConnectionId },
+    /// Classic queues only, from cluster version 2: like `Settle`, but ignores the fetched messages
+    /// that `connection` does not hold.
+    SettleFetched { connection: ConnectionId, ranges: Vec<SeqRange>, outcome: Settlement },
+    /// Temporary queues only, from cluster version 2: replaces a publish that was confirmed without
+    /// the queue. If that publish has arrived after all, this is a duplicate and has no effect.
+    Skipped,
     /// Placeholder for a command that could not be decoded. It consumes its number and is rejected.
     /// Must remain the last variant, because serde does not count a skipped one when it decodes.
     #[serde(skip)]
@@ -165,9 +171,9 @@ pub enum AckMode {
     /// The AMQP client acknowledges.
     Client,
     /// The client's node acknowledges on receipt, on behalf of a `no_ack` client, so that
-    /// messages in transit survive a leader failure.
+    /// messages in transit survive the failure of a leader or a link.
     Node,
-    /// The queue removes the message when it delivers it. Only for consumers.
+    /// The queue removes the message when it delivers it. Only for the consumers of its own node.
     Untracked,
 }
 

@@ -139,6 +139,7 @@ impl QueueProxy {
                 return;
             }
             QueueCommand::Settle { .. }
+            | QueueCommand::SettleFetched { .. }
             | QueueCommand::Consume(_)
             | QueueCommand::Get { .. }
             | QueueCommand::Move(_)

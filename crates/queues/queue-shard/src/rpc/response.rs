@@ -61,6 +61,9 @@ pub enum QueueEvent {
     Started { consumer: ConsumerId, offset: u64 },
     /// A grant was not used.
     GrantUnused { consumer: ConsumerId, count: u32 },
+    /// A temporary queue has missed messages, and has removed its consumers. Carries the AMQP reply
+    /// code and text that close their channels.
+    Interrupted { code: u16, text: String },
 }
 
 /// The result of a command that has a waiting caller.
@@ -307,6 +310,7 @@ mod tests {
                 reply(Reply::Offsets(OffsetReply::NotFound)),
                 reply(Reply::Offsets(OffsetReply::LimitReached)),
                 reply(Reply::Offsets(OffsetReply::NextOffset(9))),
+                QueueEvent::Interrupted { code: 406, text: "gap".into() },
             ],
         }
     }
@@ -354,7 +358,7 @@ mod tests {
             E::Reply { reply: Reply::Offsets(..), .. }, E::Started { .. },
             E::Reply { reply: Reply::NoQueue, .. }, E::Reply { reply: Reply::Stopped, .. },
             E::Reply { reply: Reply::DelayedCancelled(..), .. },
-            E::Reply { reply: Reply::Deleted(..), .. },
+            E::Reply { reply: Reply::Deleted(..), .. }, E::Interrupted { .. },
         };
         golden::assert_values("queue-events", &response.events, codec::encode, |bytes| {
             codec::decode_shared(bytes).unwrap()

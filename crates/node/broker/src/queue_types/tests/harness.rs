@@ -46,7 +46,6 @@ use queue_shard::rpc::command::{AckMode, ConsumerSpec, QueueCommand, to_ranges};
 use queue_shard::rpc::reply_to::ReplyTo;
 use queue_shard::rpc::response::{QueueResponse, Reply};
 use queue_shard::rpc::transport::QueueTransport;
-use queue_shard::rpc::version::LATEST;
 use queue_shard::settings::TypeSettings;
 use queue_shard::shards::Shards;
 use queue_shard::spec::{Placement, QueueSpec};
@@ -234,10 +233,6 @@ impl ReplicaHost for TestClusterHandle {
 
     fn send_budget(&self) -> &runtime::memory::Pool {
         &self.send_budget
-    }
-
-    fn cluster_version(&self) -> u8 {
-        LATEST
     }
 
     fn halt_replica(&self, queue: QueueId) {

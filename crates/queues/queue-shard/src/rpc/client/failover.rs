@@ -106,9 +106,7 @@ impl QueueClient {
             _ => self.switch_leader(now, leader),
         }
         if leader.is_some() {
-            for PendingCommand { command, waiter, .. } in std::mem::take(&mut self.parked) {
-                self.push(now, command, waiter);
-            }
+            self.unpark(now);
         }
     }
 

@@ -5,14 +5,16 @@
 //! - MQTT publishes that await a confirm, and the consumers of stored MQTT sessions, wait for the
 //!   home node to return (ADR 0116).
 //! - Publishes to a temporary queue skip it. Those that await a confirm first wait until this node
-//!   knows that it is not the one that is cut off (ADR 0104).
+//!   knows that the home node has failed, and leave a notice for its return (ADR 0104).
 
 use model::cancel::CancelReason;
+use model::id::NodeId;
 use model::time::{Millis, Timestamp};
 
 use super::{PendingCommand, QueueClient, QueueUnavailable, Request, Waiter};
 use crate::context::ShardContext;
 use crate::outboxes::Outboxes;
+use crate::rpc::command::QueueCommand;
 use crate::rpc::response::Reply;
 
 /// Within this time of losing a link, a node that was paused has reconnected, and one that is cut
@@ -21,18 +23,32 @@ const DOUBT_TIME: Millis = Millis(1000);
 
 impl QueueClient {
     /// Keeps publishes from skipping a temporary queue until `DOUBT_TIME` after this node has lost
-    /// the link to it, has been cut off or has lacked current metadata. Returns when to call it again.
-    pub fn update_doubt(&mut self, cx: &mut ShardContext, is_link_lost: bool) -> Option<Timestamp> {
-        let is_cut_off = || self.leader().is_none() && cx.cluster.may_be_cut_off();
-        let is_in_doubt = || is_link_lost || is_cut_off() || !cx.cluster.has_current_metadata();
-        if self.destination.is_temporary && is_in_doubt() {
+    /// the link to it, has lacked current metadata, or could not rule out that its `home` node is
+    /// healthy. Call it before [`Self::begin_flush`]. Returns when to call it again.
+    pub fn update_doubt(
+        &mut self,
+        cx: &ShardContext,
+        home: NodeId,
+        is_link_lost: bool,
+    ) -> Option<Timestamp> {
+        if !self.destination.is_temporary {
+            return None;
+        }
+        self.destination.cluster_version = cx.cluster.cluster_version();
+        let may_be_healthy = || self.leader().is_none() && cx.cluster.may_be_healthy(home);
+        if is_link_lost || may_be_healthy() || !cx.cluster.has_current_metadata() {
             self.destination.doubt_until = Some(cx.now + DOUBT_TIME);
         } else if self.destination.doubt_until.take_if(|until| *until <= cx.now).is_some() {
-            for pending in std::mem::take(&mut self.parked) {
-                self.fail(&mut cx.outboxes, pending.command, pending.waiter);
-            }
+            self.unpark(cx.now);
         }
         self.destination.doubt_until.filter(|_| self.oldest_publish().is_some())
+    }
+
+    /// Numbers the publishes that have waited for the home node.
+    pub(super) fn unpark(&mut self, now: Timestamp) {
+        for PendingCommand { command, waiter, .. } in std::mem::take(&mut self.parked) {
+            self.push(now, command, waiter);
+        }
     }
 
     /// Fails the wills that no longer wait. Their clients may have returned, and the next leader
@@ -51,12 +67,17 @@ impl QueueClient {
 
     /// Fails the commands and cancels the consumers that do not wait for the home node.
     pub(super) fn fail_without_home(&mut self, outboxes: &mut Outboxes) {
-        let mut failed = Vec::new();
+        let (mut failed, mut has_sent, mut has_skipped) = (Vec::new(), false, false);
         let (queue, numbers) = (&self.destination, self.resend_buffer.first_number()..);
         for (number, pending) in numbers.zip(self.resend_buffer.pending_mut()) {
             let waits = matches!(&pending.waiter, Waiter::Publisher(it) if it.awaits_home(queue));
+            if pending.is_publish() && !waits {
+                pending.fail_publish(queue);
+            }
+            let is_notice = matches!(pending.command, QueueCommand::Skipped);
             // The home node may have applied it, and recognizes it only by its number.
-            if waits && number < self.first_never_sent {
+            if (waits || is_notice) && number < self.first_never_sent {
+                has_sent = true;
                 continue;
             }
             match pending.withdraw() {
@@ -64,14 +85,17 @@ impl QueueClient {
                     self.parked.push(PendingCommand { command, waiter, ..*pending });
                 }
                 (command, Waiter::Reply(reply_to)) => failed.push(Request { command, reply_to }),
-                (command, Waiter::Publisher(it)) => it.fail(queue, &command, QueueUnavailable),
-                (_, Waiter::None) => {}
+                _ => has_skipped |= is_notice,
             }
         }
-        if self.resend_buffer.pending().any(PendingCommand::is_publish) {
+        if has_sent {
             self.resend_buffer.truncate(self.first_never_sent);
         } else {
             self.resend_buffer.take_all();
+        }
+        // One notice stands for all publishes that were never sent.
+        if has_skipped {
+            self.push(self.last_progress, QueueCommand::Skipped, Waiter::None);
         }
         failed.extend(std::mem::take(&mut self.awaiting_reply).into_values());
         // A resubscription has no caller, and is repeated when the node returns.

@@ -68,11 +68,12 @@ pub(super) fn retry_policy(command: &QueueCommand) -> RetryPolicy {
         // A refused deletion has changed nothing, and an accepted one is final.
         C::Delete(_) => Retry,
         // The rest have no reply. These are sent on behalf of connections.
-        C::Publish(_) | C::Settle { .. } | C::Sent { .. } | C::Touch => Fail,
-        C::Limit { .. } | C::Grant { .. } | C::Credit { .. } => Fail,
+        C::Publish(_) | C::Settle { .. } | C::SettleFetched { .. } | C::Touch => Fail,
+        C::Sent { .. } | C::Limit { .. } | C::Grant { .. } | C::Credit { .. } => Fail,
         C::Detach { .. } | C::ConnectionLost { .. } | C::Evict { .. } => Fail,
         // Sent by the node itself.
         C::Hello | C::Attach { .. } | C::Noop | C::Progress(_) | C::ForgetKeys { .. } => Fail,
+        C::Skipped => Fail,
         // Never submitted to a client.
         C::Configure(_) | C::Tick | C::Forwarded(_) | C::Version(_) => Fail,
         C::NodeRestarted { .. } | C::NodeLost { .. } | C::Invalid { .. } => Fail,

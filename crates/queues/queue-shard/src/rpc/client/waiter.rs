@@ -29,8 +29,10 @@ pub(super) struct Destination {
     pub(super) name: Name,
     /// Whether the queue is exclusive or transient, so that publishes skip it instead of failing.
     pub(super) is_temporary: bool,
-    /// Present while the queue is temporary, and this node may be the one that is cut off.
+    /// Present while the queue is temporary, and its node may be healthy although it is unreachable.
     pub(super) doubt_until: Option<Timestamp>,
+    /// The [cluster version](model::version). Kept current only for a temporary queue.
+    pub(super) cluster_version: u8,
     /// Whether the queue is a durable one for MQTT subscriptions.
     pub(super) is_stored_session: bool,
     /// See [`Origin::is_private`].
@@ -64,11 +66,18 @@ impl PendingPublish {
         self.outwaits(queue) || (queue.doubt_until.is_some() && self.has_confirm())
     }
 
-    /// Nacks the publish in `command`, or skips its queue if that is temporary.
-    pub(super) fn fail(self, queue: &Destination, command: &QueueCommand, reason: FlowReason) {
+    /// Nacks the publish in `command`, or skips its queue if that is temporary. Returns whether the
+    /// queue was skipped.
+    pub(super) fn fail(
+        self,
+        queue: &Destination,
+        command: &QueueCommand,
+        reason: FlowReason,
+    ) -> bool {
         let is_skipped = queue.is_temporary && !self.awaits_home(queue);
         if is_skipped && self.confirm.may_skip_queue(self.connection.as_deref()) {
-            return self.confirm_dropped(queue, command, DiscardReason::TemporaryQueueSkipped);
+            self.confirm_dropped(queue, command, DiscardReason::TemporaryQueueSkipped);
+            return true;
         }
         self.record(queue, command, DiscardReason::QueueUnavailable);
         // Dropping the receipt makes the forwarder retry.
@@ -78,6 +87,7 @@ impl PendingPublish {
         if let Some(connection) = self.connection {
             connection.in_flight.release(self.bytes);
         }
+        false
     }
 
     fn record(&self, queue: &Destination, command: &QueueCommand, reason: DiscardReason) {

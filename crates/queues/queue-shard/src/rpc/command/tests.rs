@@ -267,6 +267,12 @@ fn commands_match_golden() {
         C::Evict { connection: ConnectionId(2) },
         C::Offsets(OffsetCommand::Find { name: name() }),
         C::Settle { ranges: vec![], outcome: Settlement::Client(Outcome::Nack) },
+        C::SettleFetched {
+            connection: ConnectionId(2),
+            ranges: vec![],
+            outcome: Settlement::AutoAck,
+        },
+        C::Skipped,
     ]);
     // `Invalid` has no encoding of its own.
     golden::assert_covers! { commands;
@@ -276,6 +282,7 @@ fn commands_match_golden() {
         C::Attach { .. }, C::Configure(..), C::Tick, C::NodeRestarted { .. }, C::NodeLost { .. },
         C::Forwarded(..), C::Version(..), C::Move(..), C::Progress(..), C::Offsets(..),
         C::ForgetKeys { .. }, C::CancelDelayed { .. }, C::Evict { .. }, C::Noop | C::Invalid { .. },
+        C::SettleFetched { .. }, C::Skipped,
     };
     golden::assert_values("queue-commands", &commands, codec::encode, |bytes| {
         C::decode(bytes).unwrap()
