@@ -6,6 +6,7 @@
 //! ```text
 //!  sweep ─► one process per seed ─► scenario ─┬─ workload ─► oracle
 //!                                             ├─ definitions
+//!                                             ├─ auto_ack
 //!                                             ├─ delayed
 //!                                             ├─ shovel
 //!                                             ├─ stream
@@ -19,6 +20,7 @@
 //!  world ─► steps each host (clock, disk, store) and the network
 //! ```
 
+mod auto_ack;
 mod balance;
 mod baseline;
 mod client;

@@ -14,6 +14,7 @@ use crate::{balance, world};
 const PEER_PORT: u16 = 25672;
 
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "workloads are chosen independently")]
 pub(crate) struct Plan {
     /// The initial number of nodes.
     pub(crate) nodes: usize,
@@ -36,6 +37,8 @@ pub(crate) struct Plan {
     /// Whether the run includes the MQTT and STOMP listeners and workloads.
     pub(crate) has_mqtt_and_stomp: bool,
     pub(crate) has_work_queues: bool,
+    /// Whether the run includes consumers with automatic acknowledgement.
+    pub(crate) has_auto_ack: bool,
     /// Whether the run consists of the balance workload alone.
     pub(crate) compares_balances: bool,
     pub(crate) segment_size: u64,
@@ -94,6 +97,7 @@ impl Plan {
         let mut key_rng = SimRng((!seed).rotate_left(16) ^ u64::from_be_bytes(*b"dedupkey"));
         let mut stream_rng = SimRng((!seed).rotate_left(48) ^ u64::from_be_bytes(*b"readers!"));
         let mut protocol_rng = SimRng((!seed).rotate_left(8) ^ u64::from_be_bytes(*b"mqtt+stp"));
+        let mut auto_ack_rng = SimRng((!seed).rotate_left(24) ^ u64::from_be_bytes(*b"auto-ack"));
         Self {
             nodes,
             victim: rand::random_range(0..nodes),
@@ -114,6 +118,7 @@ impl Plan {
             has_mqtt_and_stomp: protocol_rng.one_in(5)
                 || matches!(first_fault, Fault::Shortage | Fault::LocalAlarm),
             has_work_queues: Self::includes_work_queues(seed),
+            has_auto_ack: auto_ack_rng.one_in(4) || first_fault == Fault::Isolation,
             compares_balances: false,
             // Below the configurable minimum, so that short runs reach compaction and snapshots.
             segment_size: if first_fault.runs_alone() || one_in(2) { 128 << 10 } else { 512 << 10 },

@@ -51,7 +51,7 @@ impl<'a> PollingFlow<'a> {
                 self.check(confirmed, ready);
             } else {
                 self.taken.set(self.taken.get() + 1);
-                if !client.take(QUEUE).await? {
+                if client.take(QUEUE).await?.is_none() {
                     self.taken.set(self.taken.get() - 1);
                     self.check(confirmed, 0);
                 }

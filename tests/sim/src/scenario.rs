@@ -4,10 +4,11 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use futures_util::future::{join_all, join3, join5};
+use futures_util::future::{join_all, join4, join5};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
+use crate::auto_ack::AutoAckFlow;
 use crate::client::amqp::Client;
 use crate::client::http;
 use crate::deduplication::DeduplicationFlow;
@@ -62,6 +63,7 @@ async fn run_workloads(operator: &Operator) {
     let mqtt = Box::pin(MqttFlow::declare(operator)).await;
     let stomp = Box::pin(StompFlow::declare(operator)).await;
     let work_queues = Box::pin(WorkQueueFlow::declare(operator)).await;
+    let auto_ack = Box::pin(AutoAckFlow::declare(operator)).await;
 
     check_new_queues(operator).await;
     operator.wait_until_healthy().await;
@@ -84,15 +86,19 @@ async fn run_workloads(operator: &Operator) {
             join_all(shovel.iter().map(ShovelFlow::run)),
             join_all(deduplication.iter().map(DeduplicationFlow::run)),
             join_all(stream.iter().map(StreamFlow::run)),
-            join3(
+            join4(
                 join_all(mqtt.iter().map(MqttFlow::run)),
                 join_all(stomp.iter().map(StompFlow::run)),
                 join_all(work_queues.iter().map(WorkQueueFlow::run)),
+                join_all(auto_ack.iter().map(AutoAckFlow::run)),
             ),
         ),
     );
     let script = async {
         sleep_up_to(2000).await;
+        if let Some(auto_ack) = &auto_ack {
+            Box::pin(auto_ack.check_partition()).await;
+        }
         inject_faults(operator).await;
         has_churn.set(false);
         definitions.is_changing.set(false);
@@ -120,6 +126,10 @@ async fn run_workloads(operator: &Operator) {
             // Before the redundancy check, whose node failure would reconnect a stuck reader.
             operator.wait_until_healthy().await;
             Box::pin(stream.check_progress()).await;
+        }
+        if let Some(auto_ack) = &auto_ack {
+            // Before the redundancy check, whose node failure would excuse a loss.
+            Box::pin(auto_ack.check_outcome()).await;
         }
         check_outcome(operator, &flows).await;
         if let Some(delayed) = &delayed {

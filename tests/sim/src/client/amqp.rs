@@ -129,17 +129,13 @@ impl Client {
         }
     }
 
-    /// Removes a message whose body fits into one frame. Returns `false` if the queue is empty.
-    pub(crate) async fn take(&mut self, name: &str) -> Result<bool> {
+    /// Fetches a message with automatic acknowledgement. Returns `None` if the queue is empty.
+    pub(crate) async fn take(&mut self, name: &str) -> Result<Option<Delivery>> {
         self.send(method!(Basic, basic::Get, queue: name.into(), no_ack: true)).await?;
-        let is_found =
-            matches!(self.receive().await?, AMQPClass::Basic(basic::AMQPMethod::GetOk(_)));
-        if is_found {
-            // The header and the body.
-            self.read().await?;
-            self.read().await?;
-        }
-        Ok(is_found)
+        let AMQPClass::Basic(basic::AMQPMethod::GetOk(ok)) = self.receive().await? else {
+            return Ok(None);
+        };
+        self.read_content(ok.delivery_tag, ok.redelivered).await.map(Some)
     }
 
     pub(crate) async fn bind(&mut self, name: &str, exchange: &str) -> Result<()> {
@@ -235,11 +231,32 @@ impl Client {
         self.call(consume).await
     }
 
+    /// Subscribes with automatic acknowledgement.
+    pub(crate) async fn consume_without_acks(&mut self, queue: &str, tag: &str) -> Result<()> {
+        self.call(method!(Basic, basic::Consume, queue: queue.into(), consumer_tag: tag.into(), no_ack: true)).await
+    }
+
+    /// Cancels a consumer, whose deliveries end with [`Self::next_delivery_until_cancelled`].
+    pub(crate) async fn send_cancel(&mut self, tag: &str) -> Result<()> {
+        self.send(method!(Basic, basic::Cancel, consumer_tag: tag.into())).await
+    }
+
     pub(crate) async fn next_delivery(&mut self) -> Result<Delivery> {
-        let deliver = match self.receive().await? {
-            AMQPClass::Basic(basic::AMQPMethod::Deliver(deliver)) => deliver,
+        Ok(self.next_delivery_until_cancelled().await?.expect("a delivery instead of cancel-ok"))
+    }
+
+    /// Returns `None` for `basic.cancel-ok`.
+    pub(crate) async fn next_delivery_until_cancelled(&mut self) -> Result<Option<Delivery>> {
+        match self.receive().await? {
+            AMQPClass::Basic(basic::AMQPMethod::Deliver(deliver)) => {
+                self.read_content(deliver.delivery_tag, deliver.redelivered).await.map(Some)
+            }
+            AMQPClass::Basic(basic::AMQPMethod::CancelOk(_)) => Ok(None),
             other => panic!("expected a delivery, got {other:?}"),
-        };
+        }
+    }
+
+    async fn read_content(&mut self, tag: u64, redelivered: bool) -> Result<Delivery> {
         let AMQPFrame::Header(_, header) = self.read().await? else {
             panic!("a delivery has no header")
         };
@@ -251,7 +268,7 @@ impl Client {
             body.extend_from_slice(&chunk);
         }
         let headers = header.properties.headers().clone().unwrap_or_default();
-        Ok(Delivery { tag: deliver.delivery_tag, redelivered: deliver.redelivered, headers, body })
+        Ok(Delivery { tag, redelivered, headers, body })
     }
 
     pub(crate) async fn ack(&mut self, tag: u64) -> Result<()> {
