@@ -41,6 +41,8 @@ faults! {
     PowerLoss,
     /// Power is lost between two disk operations, such as a write and its sync.
     TornWrite,
+    /// A sync fails, the process restarts with the same page cache, and that is lost later.
+    FailedSync,
     Restart,
     Pause,
     Isolation,
@@ -190,6 +192,11 @@ async fn inject_local(operator: &Operator, fault: Fault, node: usize) -> bool {
             }
             host.cut_power().await;
         }
+        Fault::FailedSync => {
+            if !restart_after_failed_sync(operator, node).await {
+                return false;
+            }
+        }
         Fault::Restart => host.terminate().await,
         Fault::Pause => {
             host.state.set(State::Paused);
@@ -269,6 +276,32 @@ async fn inject_local(operator: &Operator, fault: Fault, node: usize) -> bool {
 
 fn reset_peer_links(node: usize) {
     network().reset_connections(node, |other| other < MAX_NODES);
+}
+
+/// Returns whether a sync failed. The node may be left without power.
+async fn restart_after_failed_sync(operator: &Operator, node: usize) -> bool {
+    let (host, disk) = (host(node), host(node).disk.borrow().clone());
+    let failed_syncs = disk.failed_syncs();
+    disk.fail_at(disk.steps() + pick(&[0, 1, 2, 3, 5, 8, 13]), DiskFault::FailedSync);
+    let deadline = world::now() + 3000;
+    while disk.failed_syncs() == failed_syncs && world::now() < deadline {
+        sleep(Duration::from_millis(5)).await;
+    }
+    disk.clear_faults();
+    if disk.failed_syncs() == failed_syncs {
+        return false;
+    }
+    // The node exits by itself, unless it can do without the file.
+    sleep_up_to(pick(&[50, 3000])).await;
+    host.kill().await;
+    operator.start(node);
+    sleep_up_to(pick(&[1000, 5000])).await;
+    if one_in(3) {
+        disk.evict();
+    } else {
+        host.cut_power().await;
+    }
+    true
 }
 
 /// Cuts the power, often after a period in which the node must not have confirmed anything by itself.

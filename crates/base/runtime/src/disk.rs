@@ -36,6 +36,11 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// Returns whether `path` is a file or directory; `false` if that cannot be determined.
     fn exists(&self, path: &Path) -> bool;
 
+    /// Syncs a file and drops it from the page cache, so that reads return only what is durable.
+    ///
+    /// A sync alone does not ensure that. After a failed write-back, Linux keeps the pages cached
+    /// but marks them clean, so no later sync writes them, not even in another process.
+    fn reload(&self, path: &Path) -> io::Result<()>;
     /// Makes the entries of `dir` durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
     /// Returns the free space available to unprivileged users.
@@ -71,8 +76,8 @@ pub trait LockGuard: Send + Sync + fmt::Debug {}
 
 /// An open file with positional I/O. Calls may run concurrently.
 ///
-/// Methods return operating system errors. After a failed [`File::sync`], the state of earlier
-/// writes is unknown.
+/// Methods return operating system errors. After a failed [`File::sync`], earlier writes can be
+/// read, but may never become durable unless they are repeated; see [`Disk::reload`].
 pub trait File: Send + Sync + fmt::Debug {
     fn length(&self) -> io::Result<u64>;
     /// Returns whether `path` refers to this file; `false` if it was deleted, moved or replaced.
@@ -86,6 +91,9 @@ pub trait File: Send + Sync + fmt::Debug {
     /// writing them. Durable after [`File::sync`]. Returns `false` if the file system cannot
     /// reserve space, so that the caller must write the bytes.
     fn allocate(&self, length: u64) -> io::Result<bool>;
+    /// Returns whether an overwrite needs free space, although it would not in a new file. Such a
+    /// file must be replaced before the disk is full.
+    fn is_copy_on_write(&self) -> bool;
     /// Makes all earlier writes durable (`fdatasync`).
     fn sync(&self) -> io::Result<()>;
 }
@@ -97,6 +105,11 @@ pub fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         result => result.map(Some),
     }
+}
+
+/// Whether the file system or a quota has no space left.
+pub fn is_disk_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 /// Whether a file could not be opened because the process or the system has no descriptor left.

@@ -15,7 +15,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use journal::disk::{LockGuard, LockResult, if_exists};
+use journal::data_dir::release_ballast;
+use journal::disk::{LockGuard, LockResult, if_exists, is_disk_full};
 use journal::error::OpenError;
 use journal::read_only::ReadOnlyJournal;
 use journal::{atomic_file, audit};
@@ -214,12 +215,20 @@ impl JournalDir for FsJournalDir {
                 atomic_file::replace(&*disk::current(), &self.path, PREVIOUS_STATE_FILE, &state)?;
             }
         }
-        atomic_file::replace(
-            &*disk::current(),
-            &self.path,
-            STATE_FILE,
-            &file::encode(self.journal, record),
-        )
+        let (disk, bytes) = (disk::current(), file::encode(self.journal, record));
+        let write = || atomic_file::replace(&*disk, &self.path, STATE_FILE, &bytes);
+        // On btrfs, even an overwrite of so small a file needs space. Without it, a copy that has
+        // messages could not be served.
+        let is_needed =
+            matches!(record.state, CopyState::Valid(_)) && disk.exists(&self.data_path());
+        match write() {
+            Err(error)
+                if is_needed && is_disk_full(&error) && release_ballast(&*disk, &self.data_dir) =>
+            {
+                write()
+            }
+            written => written,
+        }
     }
 
     /// A retry resumes an interrupted call, because the previous state is removed only after the
@@ -412,6 +421,11 @@ fn dir_size(dir: &Path) -> io::Result<u64> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use journal::sim::SimDisk;
+    use runtime::env::{Env, Task};
+
     use super::*;
 
     const JOURNAL: JournalUid = JournalUid(7);
@@ -435,6 +449,61 @@ mod tests {
         assert!(dir.read_contents().unwrap().state_file_error.is_some());
         let error = FsJournalDir::open(tmp.path(), "orders", JOURNAL).unwrap_err();
         assert!(error.to_string().contains("in use by process"), "{error}");
+    }
+
+    /// Replaces only the disk.
+    struct SimulatedDisk(SimDisk);
+
+    impl Env for SimulatedDisk {
+        fn disk(&self) -> Arc<dyn disk::Disk> {
+            Arc::new(self.0.clone())
+        }
+
+        fn now(&self) -> model::time::Millis {
+            unreachable!()
+        }
+
+        fn system_time(&self) -> model::time::Timestamp {
+            unreachable!()
+        }
+
+        fn clock(&self) -> &runtime::clock::Clock {
+            unreachable!()
+        }
+
+        fn bind(&self, _: &str) -> io::Result<runtime::net::TcpListener> {
+            unreachable!()
+        }
+
+        fn connect(&self, _: &str) -> runtime::env::Connecting {
+            unreachable!()
+        }
+
+        fn wrap_task(&self, _: Task) -> Task {
+            unreachable!()
+        }
+
+        fn wrap_blocking(&self, _: Task) -> Task {
+            unreachable!()
+        }
+    }
+
+    #[test]
+    fn ballast_is_released_only_if_the_state_file_cannot_be_overwritten() {
+        let (sim, data_dir) = (SimDisk::new(1), Path::new("/data"));
+        runtime::env::set(Some(Box::leak(Box::new(SimulatedDisk(sim.clone())))));
+        let dir = FsJournalDir::open(data_dir, "orders", JOURNAL).unwrap();
+        let (disk, ballast) = (disk::current(), data_dir.join(journal::data_dir::BALLAST_FILE));
+        disk.create_dir(&dir.data_path()).unwrap();
+        disk.create(&ballast).unwrap().write_at(&[1; 4096], 0).unwrap();
+        dir.write_state(&record(1)).unwrap();
+        sim.set_capacity(sim.used_bytes());
+        dir.write_state(&record(2)).unwrap();
+        assert!(disk.exists(&ballast));
+        sim.set_copy_on_write(&dir.path.join(STATE_FILE));
+        dir.write_state(&record(3)).unwrap();
+        assert_eq!(dir.read_state().unwrap().0, record(3));
+        runtime::env::set(None);
     }
 
     #[test]

@@ -73,6 +73,10 @@ impl Disk for MonitoredDisk {
         self.io_progress.track(self.disk.exists(path))
     }
 
+    fn reload(&self, path: &Path) -> io::Result<()> {
+        self.io_progress.track(self.disk.reload(path))
+    }
+
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         self.io_progress.track(self.disk.sync_dir(dir))
     }
@@ -119,6 +123,10 @@ impl File for MonitoredFile {
 
     fn allocate(&self, length: u64) -> io::Result<bool> {
         self.io_progress.track(self.file.allocate(length))
+    }
+
+    fn is_copy_on_write(&self) -> bool {
+        self.file.is_copy_on_write()
     }
 
     fn sync(&self) -> io::Result<()> {

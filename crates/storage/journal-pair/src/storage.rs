@@ -97,8 +97,7 @@ pub trait JournalDir: fmt::Debug + Send + Sync + 'static {
 /// Returns whether `error` is a lack of disk space, quota or file descriptors. These errors may
 /// clear and do not stop the node.
 pub(crate) fn is_resource_exhausted(error: &io::Error) -> bool {
-    matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
-        || journal::disk::is_out_of_descriptors(error)
+    journal::disk::is_disk_full(error) || journal::disk::is_out_of_descriptors(error)
 }
 
 /// The reason a journal could not be opened.

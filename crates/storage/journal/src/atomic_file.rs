@@ -2,15 +2,15 @@
 //!
 //! ```text
 //!  replace:  write NAME.new ─► sync file ─► rename to NAME ─► sync directory ─► return
-//!  open:     remove NAME.new ─► read NAME ─► sync file and directory ─► return
+//!  open:     remove NAME.new ─► reload NAME ─► sync directory ─► read NAME ─► return
 //! ```
 //!
 //! A full disk has no space for `NAME.new`. A file of at most one sector whose length stays the
 //! same is then overwritten in place, which is atomic because disks write whole sectors.
 //!
-//! If a process dies before the last sync, the next process sees the new
-//! content, but a power loss can still revert it. That process may already have acted on the
-//! content or reported it to peers, so [`open`] makes the content durable before returning it.
+//! If the last sync fails or its process dies first, the next process sees the new content, but a
+//! power loss can still revert it. That process may already have acted on the content or reported
+//! it to peers, so [`open`] returns only durable content.
 //!
 //! The caller interprets and validates the bytes. Only a missing file yields `None`; every other
 //! problem is an error.
@@ -19,9 +19,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::disk::{Access, Disk, File, if_exists};
+use crate::disk::{Access, Disk, File, if_exists, is_disk_full};
 use crate::recovery::LOCK_FILE;
-use crate::segment_worker::is_disk_full;
 
 /// Maximum file size. State files take tens of bytes, and the declarations of ten thousand queues
 /// take a few MiB.
@@ -40,12 +39,10 @@ pub fn open(disk: &dyn Disk, dir: &Path, name: &str) -> io::Result<Option<Vec<u8
     if if_exists(disk.remove(&temp_path(dir, name)))?.is_some() {
         disk.sync_dir(dir)?;
     }
-    let path = dir.join(name);
-    let Some(file) = if_exists(disk.open(&path, Access::Write))? else { return Ok(None) };
-    let bytes = read(&*file, &path)?;
-    file.sync()?;
-    disk.sync_dir(dir)?;
-    Ok(Some(bytes))
+    if if_exists(disk.reload(&dir.join(name)))?.is_some() {
+        disk.sync_dir(dir)?;
+    }
+    peek(disk, dir, name)
 }
 
 /// Reads the file without writing or syncing, for tools that run alongside the owning process.
@@ -97,9 +94,10 @@ pub fn replace_mirrored(
     };
     let open = |name: &str| disk.open(&dir.join(name), Access::Write).ok();
     let file = open(name).filter(|file| file.length().ok() == Some(bytes.len() as u64));
-    let (file, mirror) = file.zip(open(mirror)).ok_or(error)?;
-    // An earlier process may have died before it synced the mirror.
-    mirror.sync()?;
+    let (file, copy) = file.zip(open(mirror)).ok_or(error)?;
+    // An earlier process may have failed to sync the mirror, which the caller has since read.
+    copy.write_at(&read(&*copy, &dir.join(mirror))?, 0)?;
+    copy.sync()?;
     disk.sync_dir(dir)?;
     file.write_at(bytes, 0)?;
     file.sync()
@@ -265,6 +263,20 @@ mod tests {
     }
 
     #[test]
+    fn overwrite_whose_sync_failed_is_opened_only_if_it_is_durable() {
+        for seed in 0..SEEDS {
+            let disk = new_disk(seed, true);
+            disk.set_capacity(disk.used_bytes());
+            disk.fail_at(disk.steps(), Fault::FailedSync);
+            replace(&disk, test_dir(), NAME, &NEW[..OLD.len()]).unwrap_err();
+            disk.kill();
+            let first = reopen(&disk);
+            disk.crash();
+            assert_eq!(reopen(&disk), first, "seed {seed}");
+        }
+    }
+
+    #[test]
     fn content_that_could_be_torn_is_not_overwritten_on_a_full_disk() {
         for (old_length, new_length) in [(513, 513), (20, 19), (20, 21)] {
             let (disk, old) = (new_disk(1, false), vec![b'o'; old_length]);
@@ -286,9 +298,13 @@ mod tests {
                 replace(&disk, test_dir(), NAME, &NEW).unwrap();
                 replace(&disk, test_dir(), MIRROR, &old).unwrap();
                 disk.set_capacity(disk.used_bytes());
-                // The previous process died before it synced the mirror.
+                // The previous process died before it synced the mirror, or because that failed.
                 let mirror = disk.open(&test_dir().join(MIRROR), Access::Write).unwrap();
                 mirror.write_at(&NEW, 0).unwrap();
+                if seed % 2 == 0 {
+                    disk.fail_at(disk.steps(), Fault::FailedSync);
+                    mirror.sync().unwrap_err();
+                }
                 disk.fail_at(disk.steps() + step, Fault::Offline);
                 let result = replace_mirrored(&disk, test_dir(), NAME, MIRROR, &next);
                 assert!(result.is_ok() || disk.is_offline(), "step {step}: {result:?}");

@@ -12,6 +12,8 @@ use crate::disk::Disk;
 pub const IDENTITY_FILE: &str = "identity";
 /// Name of the second copy of the identity file, which is used if the first is damaged or missing.
 pub const IDENTITY_COPY_FILE: &str = "identity.copy";
+/// Name of the file that holds disk space for writes that cannot overwrite a file in place.
+pub const BALLAST_FILE: &str = "ballast";
 /// The text before the version in the first line of the identity file.
 pub const HEADER_PREFIX: &str = "leveret identity ";
 /// The format version of release 0.3.0. Each [cluster version](model::version) adds one.
@@ -23,6 +25,13 @@ pub const NEWEST_FORMAT: u32 = OLDEST_FORMAT + model::version::LATEST as u32;
 /// under a directory called `name` in `data_dir`.
 pub fn position_file(data_dir: &Path, name: impl AsRef<Path>) -> PathBuf {
     data_dir.join("positions").join(name)
+}
+
+/// Deletes the ballast file, and returns whether there was one. The node writes it again as soon as
+/// there is space. Blocks.
+pub fn release_ballast(disk: &dyn Disk, data_dir: &Path) -> bool {
+    // Some file systems reuse the space only once the deletion is durable.
+    disk.remove(&data_dir.join(BALLAST_FILE)).map(|()| drop(disk.sync_dir(data_dir))).is_ok()
 }
 
 const FINALISED: &str = "The upgrade to a newer release has been finalised; start that release";

@@ -144,11 +144,7 @@ pub fn accept(disk: &dyn Disk, dir: &Path, position_file: Option<&Path>) -> Resu
     }
     let (corrupt, position) = directory.find_corrupt(&directory.check_files()?)?;
     for (segment, entry) in corrupt {
-        // The entry must not cover records that exist only in the page cache.
-        open_segment(disk, dir, segment)
-            .and_then(|file| file.sync())
-            .and_then(|()| manifest.set(segment, Some(entry)))
-            .map_err(directory.io_error("updating the manifest"))?;
+        manifest.set(segment, Some(entry)).map_err(directory.io_error("updating the manifest"))?;
     }
     // Later segments get higher generations, so the lost data cannot pass for newer data.
     if let Some(recorded) = directory.recorded_position(position_file, uid)?
@@ -168,6 +164,7 @@ pub fn seal_last_segment(disk: &dyn Disk, dir: &Path) -> Result<(), OpenError> {
         return Ok(());
     }
     let directory = Directory { disk, dir };
+    directory.reload().map_err(directory.io_error("syncing the files"))?;
     let present = directory.check_files()?.present;
     let Some((slot, header, _)) = present.iter().max_by_key(|(_, header, _)| header.generation)
     else {
@@ -176,7 +173,6 @@ pub fn seal_last_segment(disk: &dyn Disk, dir: &Path) -> Result<(), OpenError> {
     let seal = || -> io::Result<()> {
         let file = open_segment(disk, dir, *slot)?;
         if read_trailer(&TolerantReader::new(&*file), header)?.is_none() {
-            file.sync()?;
             seal_truncated(&*file)?;
         }
         Ok(())

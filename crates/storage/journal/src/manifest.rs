@@ -93,6 +93,9 @@ struct ManifestFile {
     /// The expected contents of the file.
     image: Vec<u8>,
     is_dirty: bool,
+    /// Whether the last sync failed. Held during a sync, because only one of two concurrent syncs
+    /// would get the error.
+    has_sync_failed: Arc<Mutex<bool>>,
 }
 
 impl Manifest {
@@ -106,7 +109,8 @@ impl Manifest {
         let is_intact = reader.read_at(&mut image, 0)? as u64 >= INITIAL_BYTES
             && reader.unreadable_ranges().is_empty()
             && Identity::decode(&image).is_ok();
-        let manifest = ManifestFile { file, image, is_dirty: false };
+        let manifest =
+            ManifestFile { file, image, is_dirty: false, has_sync_failed: Arc::default() };
         Ok(is_intact.then(|| Self(Arc::new(Mutex::new(manifest)))))
     }
 
@@ -159,20 +163,20 @@ impl Manifest {
                 self.write(*slot, in_use.get(slot).copied())?;
             }
         }
-        // Sync even if nothing changed: the previous process may have crashed before its sync.
-        self.sync()
+        self.sync_if_dirty()
     }
 
     /// Syncs pending updates, and writes the file again if it was damaged, deleted or replaced.
-    /// Returns whether it was.
+    /// Returns whether it was. Also replaces a file that could not be updated on a full disk.
     pub(crate) fn scrub(&self, disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
         self.sync_if_dirty()?;
         let mut manifest = self.0.lock();
+        let mut is_intact = false;
         if let Some(found) = Self::open(disk, dir, Access::Read)? {
             let found = found.0.lock();
-            if found.image.starts_with(&manifest.image)
-                && manifest.file.is_at(&dir.join(IDENTITY_FILE))?
-            {
+            is_intact = found.image.starts_with(&manifest.image)
+                && manifest.file.is_at(&dir.join(IDENTITY_FILE))?;
+            if is_intact && !manifest.file.is_copy_on_write() {
                 return Ok(false);
             }
             if Identity::decode(&found.image) != Identity::decode(&manifest.image) {
@@ -185,7 +189,7 @@ impl Manifest {
         file.sync()?;
         disk.rename(&temp_path, &dir.join(IDENTITY_FILE))?;
         manifest.file = file;
-        disk.sync_dir(dir).map(|()| true)
+        disk.sync_dir(dir).map(|()| !is_intact)
     }
 
     fn write_at(&self, bytes: &[u8], offset: usize) -> io::Result<()> {
@@ -206,11 +210,19 @@ impl Manifest {
     }
 
     pub(crate) fn sync(&self) -> io::Result<()> {
+        let has_failed = Arc::clone(&self.0.lock().has_sync_failed);
+        let mut has_failed = has_failed.lock();
         let mut manifest = self.0.lock();
+        if *has_failed {
+            // This sync would skip the pages that the last one has failed to write.
+            manifest.file.write_at(&manifest.image[PAGE_BYTES..], PAGE_BYTES as u64)?;
+        }
         manifest.is_dirty = false;
         let file = Arc::clone(&manifest.file);
         drop(manifest);
-        file.sync()
+        let result = file.sync();
+        *has_failed = result.is_err();
+        result
     }
 }
 

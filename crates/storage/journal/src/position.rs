@@ -13,9 +13,8 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::disk::tolerant::TolerantReader;
-use crate::disk::{Access, Disk, File, if_exists, is_out_of_descriptors};
+use crate::disk::{Access, Disk, File, if_exists, is_disk_full, is_out_of_descriptors};
 use crate::format::{u32_at, u64_at};
-use crate::segment_worker::is_disk_full;
 
 /// The journal ID, the generation, the length and a CRC-32 of these, all little-endian.
 const FILE_LEN: usize = 24;
@@ -123,7 +122,15 @@ impl PositionFile {
     pub(crate) fn write(&self, position: Position) -> io::Result<()> {
         let mut state = self.state.lock();
         state.position = position;
-        state.file.as_ref().map_or(Ok(()), |file| file.write_at(&encode(self.uid, position), 0))
+        match state.file.as_ref().map(|file| file.write_at(&encode(self.uid, position), 0)) {
+            // On btrfs, even an overwrite of so small a file needs space.
+            Some(Err(error)) if is_disk_full(&error) => {
+                warn_unwritten(&self.path, &error);
+                state.file = None;
+                Ok(())
+            }
+            written => written.unwrap_or(Ok(())),
+        }
     }
 
     /// Writes the file again if it was damaged, deleted or replaced, and returns whether it was. A

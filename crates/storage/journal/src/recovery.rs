@@ -1,10 +1,11 @@
 //! Opening a journal and rebuilding its index.
 //!
-//! 1. Acquire the lock and read the journal ID. Fail if segments are missing or truncated.
+//! 1. Acquire the lock, drop from the page cache what may not be durable, and read the journal ID.
+//!    Fail if segments are missing or truncated.
 //! 2. Read the segment headers and sort the segments in use by generation (log order).
 //! 3. Replay their summaries into the index, and scan those that have none. Fail if synced records
 //!    are lost.
-//! 4. After a crash, seal the last segment: discard the torn tail, sync and write its summary.
+//! 4. After a crash, seal the last segment: discard the torn tail and write its summary.
 //!    If free segments are scarce, resume appending to that segment instead.
 //! 5. Let the caller iterate over the live records.
 
@@ -282,7 +283,6 @@ pub(crate) fn open(
                 .map_err(directory.io_error("sealing the last segment"))?;
         }
     }
-    // Only now is the last segment known to be durable.
     manifest
         .reserve(replayed.index.segments.len().saturating_sub(1) as Slot)
         .and_then(|()| manifest.reconcile(&in_use))

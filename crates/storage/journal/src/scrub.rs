@@ -15,12 +15,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::disk::tolerant::TolerantReader;
-use crate::disk::{File, is_out_of_descriptors};
+use crate::disk::{File, is_disk_full, is_out_of_descriptors};
 use crate::format::{RECORDS_OFFSET, SegmentHeader};
 use crate::index::{Index, Segment, SegmentState, Slot};
 use crate::options::Options;
 use crate::scan::{find_corruptions, is_summary_intact, read_header};
-use crate::segment_worker::{SegmentWorker, file_name, is_disk_full};
+use crate::segment_worker::{SegmentWorker, file_name};
 use crate::table;
 
 /// Maximum time between two checks of the files.

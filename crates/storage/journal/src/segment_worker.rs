@@ -15,7 +15,7 @@ use std::time::Duration;
 use model::id::KeyspaceId;
 use parking_lot::Mutex;
 
-use crate::disk::{Access, Disk, File, if_exists, is_out_of_descriptors};
+use crate::disk::{Access, Disk, File, if_exists, is_disk_full, is_out_of_descriptors};
 use crate::error::ReadError;
 use crate::format::{self, REF_PREFIX_LEN, SECOND_HEADER_OFFSET, SegmentHeader, is_intact};
 use crate::index::{Index, Slot};
@@ -50,7 +50,7 @@ const MAX_COLLECT_RECORDS: usize = 8192;
 pub(crate) enum Job {
     /// Create and preallocate a free segment file.
     Prepare { slot: Slot, bytes: u64 },
-    /// Durably mark a segment as free, and delete the file if `remove` is set or it was replaced.
+    /// Durably mark a segment as free, and delete the file if `remove` is set or it cannot be reused.
     Retire { slot: Slot, file: Arc<dyn File>, header: SegmentHeader, remove: bool },
     /// Remove a free segment.
     Remove { slot: Slot },
@@ -163,10 +163,6 @@ pub(crate) fn parse_slot(name: &str) -> Option<Slot> {
     (file_name(slot) == name).then_some(slot)
 }
 
-pub(crate) fn is_disk_full(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
-}
-
 /// Zeroes the byte range `from..to` without syncing.
 pub(crate) fn fill_with_zeros(file: &dyn File, from: u64, to: u64) -> io::Result<()> {
     let zeros = vec![0; ZERO_FILL_BYTES];
@@ -226,7 +222,7 @@ impl SegmentWorker {
                 write_header(&*file, &SegmentHeader { free: true, ..header })?;
                 file.sync()?;
                 let is_unlinked = self.is_unlinked(slot, &*file);
-                let removed = remove || is_unlinked;
+                let removed = remove || is_unlinked || file.is_copy_on_write();
                 if removed {
                     self.remove(slot)?;
                 }

@@ -4,6 +4,9 @@
 //! survive [`SimDisk::crash`]. Each unsynced 512-byte sector is kept or lost at random. The disk
 //! can also fail at a chosen step, fill up, become read-only, develop bad sectors and flip bits.
 //! The same seed and calls produce the same result.
+//!
+//! As on Linux, a sync that fails with EIO stores only some of the writes, and later syncs skip
+//! the others. They remain visible until a power loss or an eviction, even after [`SimDisk::kill`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -48,6 +51,8 @@ impl SimRng {
 pub enum Fault {
     /// This call fails with EIO.
     IoError,
+    /// Starting at this step, the first sync that has something to write fails with EIO.
+    FailedSync,
     /// This call and all later calls fail until [`SimDisk::crash`], [`SimDisk::kill`] or
     /// [`SimDisk::clear_faults`].
     Offline,
@@ -126,6 +131,55 @@ struct Inode {
     pending: Vec<(u64, u64)>,
     /// Sectors that cannot be read until they are written again.
     bad_sectors: BTreeSet<u64>,
+    is_copy_on_write: bool,
+}
+
+impl Inode {
+    /// Stores the pages that have pending writes.
+    fn write_back(&mut self) {
+        for (offset, length) in self.pending.drain(..) {
+            for number in offset / PAGE_BYTES..(offset + length).div_ceil(PAGE_BYTES) {
+                match self.cached.pages.get(&number) {
+                    Some(page) => self.durable.pages.insert(number, Arc::clone(page)),
+                    None => self.durable.pages.remove(&number),
+                };
+            }
+        }
+        self.durable.length = self.cached.length;
+    }
+
+    /// Stores the sectors of the pending writes that survive, and forgets the others.
+    fn write_back_partly(&mut self, mut survives: impl FnMut() -> bool) {
+        let mut sector_bytes = [0; SECTOR_BYTES as usize];
+        for (offset, length) in self.pending.drain(..) {
+            let end = offset + length;
+            let mut pos = offset;
+            while pos < end {
+                let next = (pos / SECTOR_BYTES + 1) * SECTOR_BYTES;
+                let chunk_len = (next.min(end) - pos) as usize;
+                if survives() {
+                    // The cache may hold a newer write to this sector, which a real disk could
+                    // also persist.
+                    self.cached.read(&mut sector_bytes[..chunk_len], pos);
+                    self.durable.write(&sector_bytes[..chunk_len], pos);
+                }
+                pos += chunk_len as u64;
+            }
+        }
+        self.durable.length = self.durable.length.max(self.cached.length);
+    }
+}
+
+/// Draws the loss rate of one failure, which may lose all or no unsynced data.
+fn draw_survival(rng: &mut SimRng) -> impl Fn(&mut SimRng) -> bool + use<> {
+    let loss_mode = rng.below(8);
+    move |rng| match loss_mode {
+        0 => false,
+        1 => true,
+        2 => !rng.one_in(16),
+        3 => rng.one_in(16),
+        _ => rng.one_in(2),
+    }
 }
 
 #[derive(Debug)]
@@ -144,6 +198,7 @@ struct DiskState {
     allocation: Allocation,
     capacity: u64,
     refused_writes: u64,
+    failed_syncs: u64,
     dirs: BTreeSet<PathBuf>,
     names: BTreeMap<PathBuf, u64>,
     durable_names: BTreeMap<PathBuf, u64>,
@@ -167,6 +222,7 @@ impl SimDisk {
             allocation: if seed % 4 == 3 { Allocation::Unsupported } else { Allocation::Supported },
             capacity: u64::MAX,
             refused_writes: 0,
+            failed_syncs: 0,
             dirs: BTreeSet::new(),
             names: BTreeMap::new(),
             durable_names: BTreeMap::new(),
@@ -210,6 +266,18 @@ impl SimDisk {
         self.state.lock().refused_writes
     }
 
+    /// Returns the number of syncs that have failed with EIO and had something to write.
+    pub fn failed_syncs(&self) -> u64 {
+        self.state.lock().failed_syncs
+    }
+
+    /// Makes every write to an existing file need free space, until the file is replaced.
+    pub fn set_copy_on_write(&self, path: &Path) {
+        let mut state = self.state.lock();
+        let inode = state.names[path];
+        state.inodes.get_mut(&inode).expect("every path has an inode").is_copy_on_write = true;
+    }
+
     /// Creating a file or syncing a directory fails with EMFILE after `count` more such calls.
     pub fn set_descriptors(&self, count: u64) {
         self.state.lock().descriptors = count;
@@ -224,34 +292,9 @@ impl SimDisk {
     pub fn crash(&self) {
         let mut state = self.state.lock();
         let state = &mut *state;
-        // Vary the loss rate per crash, including losing all or no unsynced data.
-        let loss_mode = state.rng.below(8);
-        let survives = |rng: &mut SimRng| match loss_mode {
-            0 => false,
-            1 => true,
-            2 => !rng.one_in(16),
-            3 => rng.one_in(16),
-            _ => rng.one_in(2),
-        };
+        let survives = draw_survival(&mut state.rng);
         for inode in state.inodes.values_mut() {
-            let mut sector_bytes = [0; SECTOR_BYTES as usize];
-            for &(offset, length) in &inode.pending {
-                let end = offset + length;
-                let mut pos = offset;
-                while pos < end {
-                    let next = (pos / SECTOR_BYTES + 1) * SECTOR_BYTES;
-                    let chunk_len = (next.min(end) - pos) as usize;
-                    if survives(&mut state.rng) {
-                        // The cache may hold a newer write to this sector, which a real disk could
-                        // also persist.
-                        inode.cached.read(&mut sector_bytes[..chunk_len], pos);
-                        inode.durable.write(&sector_bytes[..chunk_len], pos);
-                    }
-                    pos += chunk_len as u64;
-                }
-            }
-            inode.durable.length = inode.durable.length.max(inode.cached.length);
-            inode.pending.clear();
+            inode.write_back_partly(|| survives(&mut state.rng));
             inode.cached = inode.durable.clone();
         }
         let paths: BTreeSet<PathBuf> =
@@ -274,6 +317,14 @@ impl SimDisk {
     /// Simulates a killed process: all writes are kept. Invalidates open files and releases locks.
     pub fn kill(&self) {
         self.state.lock().restart();
+    }
+
+    /// Drops the files that have no pending writes from the page cache, as memory pressure does.
+    pub fn evict(&self) {
+        let mut state = self.state.lock();
+        for inode in state.inodes.values_mut().filter(|inode| inode.pending.is_empty()) {
+            inode.cached.pages = inode.durable.pages.clone();
+        }
     }
 
     pub fn flip_bit(&self, path: &Path, offset: u64, bit: u8) {
@@ -366,6 +417,7 @@ impl DiskState {
             self.fault = None;
             match fault {
                 Fault::IoError => return Err(io::Error::other("input/output error")),
+                Fault::FailedSync => self.fault = Some((step + 1, fault)),
                 Fault::Offline => {
                     self.offline = true;
                     return Err(io::Error::other("the disk is offline"));
@@ -378,6 +430,26 @@ impl DiskState {
             return Err(io::ErrorKind::StorageFull.into());
         }
         Ok(())
+    }
+
+    /// Counts a mutating call that syncs a file.
+    fn sync(&mut self, epoch: Option<u64>, inode: u64) -> io::Result<()> {
+        let is_due = |fault| self.fault == Some((self.steps, fault));
+        let fails = !self.inodes[&inode].pending.is_empty()
+            && (is_due(Fault::IoError) || is_due(Fault::FailedSync));
+        if fails {
+            self.fault = Some((self.steps, Fault::IoError));
+        }
+        let result = self.step(epoch, false);
+        let inode = self.inodes.get_mut(&inode).expect("an open file has an inode");
+        if result.is_ok() {
+            inode.write_back();
+        } else if fails && self.fault.is_none() {
+            self.failed_syncs += 1;
+            let survives = draw_survival(&mut self.rng);
+            inode.write_back_partly(|| survives(&mut self.rng));
+        }
+        result
     }
 
     /// Counts a mutating call that makes `file` at least `length` bytes long.
@@ -482,6 +554,15 @@ impl Disk for SimDisk {
         state.names.contains_key(path) || state.dirs.contains(path)
     }
 
+    fn reload(&self, path: &Path) -> io::Result<()> {
+        let mut state = self.state.lock();
+        let inode = *state.names.get(path).ok_or(io::ErrorKind::NotFound)?;
+        state.sync(None, inode)?;
+        let inode = state.inodes.get_mut(&inode).expect("every path has an inode");
+        inode.cached = inode.durable.clone();
+        Ok(())
+    }
+
     fn sync_dir(&self, _: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
         state.step(None, false)?;
@@ -555,6 +636,12 @@ impl File for SimFile {
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         let mut state = self.state.lock();
+        if state.inodes[&self.inode].is_copy_on_write
+            && state.used_bytes() + bytes.len() as u64 > state.capacity
+        {
+            state.refused_writes += 1;
+            return Err(io::ErrorKind::StorageFull.into());
+        }
         let inode = state.grow(self, offset + bytes.len() as u64)?;
         inode.cached.write(bytes, offset);
         let end = offset + bytes.len() as u64;
@@ -572,12 +659,11 @@ impl File for SimFile {
         Ok(is_supported)
     }
 
+    fn is_copy_on_write(&self) -> bool {
+        self.state.lock().inodes[&self.inode].is_copy_on_write
+    }
+
     fn sync(&self) -> io::Result<()> {
-        let mut state = self.state.lock();
-        state.step(Some(self.epoch), false)?;
-        let inode = state.inodes.get_mut(&self.inode).expect("an open file has an inode");
-        inode.pending.clear();
-        inode.durable = inode.cached.clone();
-        Ok(())
+        self.state.lock().sync(Some(self.epoch), self.inode)
     }
 }

@@ -3,6 +3,7 @@
 mod basics;
 mod crash;
 mod disk_full;
+mod failed_syncs;
 mod faults;
 mod golden;
 mod losses;

@@ -100,7 +100,12 @@ impl Store {
         scanned.map_err(io::Error::other)?;
         self.disk.create_dir(&self.directory)?;
         // Replaying the whole log onto the new table is harmless, but replaying a part is not.
-        self.log().map_or(Ok(()), |log| log.sync())?;
+        if let Ok(log) = self.log() {
+            // After a failed sync, only a repeated write is stored.
+            let bytes = atomic_file::peek(&*self.disk, &self.directory, LOG)?.unwrap_or_default();
+            log.write_at(&bytes, 0)?;
+            log.sync()?;
+        }
         atomic_file::replace(&*self.disk, &self.directory, TABLE, &encode(&entries))?;
         atomic_file::replace(&*self.disk, &self.directory, LOG, &[])?;
         self.is_writable.store(true, Ordering::Relaxed);

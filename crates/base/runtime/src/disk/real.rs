@@ -6,7 +6,9 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::sync::Arc;
 
-use rustix::fs::{FallocateFlags, fallocate};
+use rustix::fs::{
+    Advice, FallocateFlags, IFlags, fadvise, fallocate, ioctl_getflags, ioctl_setflags,
+};
 use rustix::io::Errno;
 
 use crate::disk::{Access, Disk, File, LockGuard, LockResult, if_exists};
@@ -42,7 +44,14 @@ impl Disk for RealDisk {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         let mut options = fs::OpenOptions::new();
         options.read(true).write(true).create(true).truncate(true);
-        Ok(Arc::new(RealFile(options.open(path)?)))
+        let file = RealFile(options.open(path)?);
+        if file.is_copy_on_write() {
+            // Only an empty file accepts the attribute, and only without inherited compression.
+            // Where it is refused, the file is still usable until the disk is full.
+            let set = |flags| ioctl_setflags(&file.0, flags);
+            let _refused = set(IFlags::empty()).and_then(|()| set(IFlags::NOCOW));
+        }
+        Ok(Arc::new(file))
     }
 
     fn open(&self, path: &Path, access: Access) -> io::Result<Arc<dyn File>> {
@@ -65,6 +74,13 @@ impl Disk for RealDisk {
 
     fn exists(&self, path: &Path) -> bool {
         path.exists()
+    }
+
+    fn reload(&self, path: &Path) -> io::Result<()> {
+        let file = fs::File::open(path)?;
+        // Dirty pages would stay in the cache.
+        file.sync_data()?;
+        Ok(fadvise(&file, 0, None, Advice::DontNeed)?)
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
@@ -154,6 +170,12 @@ impl File for RealFile {
             Err(error @ (Errno::NOSPC | Errno::DQUOT | Errno::IO)) => Err(error.into()),
             Err(_) => Ok(false),
         }
+    }
+
+    fn is_copy_on_write(&self) -> bool {
+        const BTRFS_SUPER_MAGIC: rustix::fs::FsWord = 0x9123_683e;
+        rustix::fs::fstatfs(&self.0).is_ok_and(|stat| stat.f_type == BTRFS_SUPER_MAGIC)
+            && ioctl_getflags(&self.0).is_ok_and(|flags| !flags.contains(IFlags::NOCOW))
     }
 
     fn sync(&self) -> io::Result<()> {

@@ -6,9 +6,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use journal::data_dir::{BALLAST_FILE, release_ballast};
 use journal::disk::{self, Access, Disk};
 
-const FILE: &str = "ballast";
 const BYTES: u64 = 2 << 20;
 /// The file grows in steps of this size, and leaves at least as much for other small files.
 const BLOCK_BYTES: u64 = 128 << 10;
@@ -16,12 +16,9 @@ const RESTORE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Deletes the file if the disk lacks the space for a start. Blocks.
 pub(super) fn release_if_needed(disk: &dyn Disk, directory: &Path) {
-    if disk.free_bytes(directory).is_ok_and(|free| free < BYTES)
-        && disk.remove(&directory.join(FILE)).is_ok()
+    if disk.free_bytes(directory).is_ok_and(|free| free < BYTES) && release_ballast(disk, directory)
     {
         tracing::warn!("the disk is full; deleted the ballast file in order to start");
-        // Some file systems reuse the space only once the deletion is durable.
-        drop(disk.sync_dir(directory));
     }
 }
 
@@ -36,7 +33,7 @@ pub(super) async fn maintain(directory: PathBuf) {
 
 /// Grows the file as far as the free space allows. Blocks.
 fn restore(disk: &dyn Disk, directory: &Path) {
-    let path = directory.join(FILE);
+    let path = directory.join(BALLAST_FILE);
     let write = || -> io::Result<()> {
         let existing = disk.open(&path, Access::Write).ok();
         let length = existing.as_ref().map_or(Ok(0), |file| file.length())?;
@@ -87,7 +84,7 @@ mod tests {
 
         disk.set_capacity(2 * BYTES);
         restore(&disk, directory);
-        disk.truncate(&directory.join(FILE), 0);
+        disk.truncate(&directory.join(BALLAST_FILE), 0);
         restore(&disk, directory);
         assert_eq!(disk.used_bytes(), BYTES, "an incomplete file is completed");
     }

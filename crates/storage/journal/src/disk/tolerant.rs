@@ -85,6 +85,10 @@ impl File for TolerantReader<'_> {
         self.file.allocate(length)
     }
 
+    fn is_copy_on_write(&self) -> bool {
+        self.file.is_copy_on_write()
+    }
+
     fn sync(&self) -> io::Result<()> {
         self.file.sync()
     }

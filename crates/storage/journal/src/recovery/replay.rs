@@ -19,7 +19,7 @@ use crate::manifest::{self, Manifest};
 use crate::recovery::{
     CorruptRange, IDENTITY_FILE, LOCK_FILE, RecordRun, RecoveryReport, TornTail,
 };
-use crate::scan::{Corruption, ScanResult, read_header, read_segment};
+use crate::scan::{Corruption, ScanResult, read_header, read_segment, read_trailer};
 use crate::segment_worker::{file_name, fill_with_zeros, open_segment, parse_slot};
 use crate::summary::{PageId, Row, Summary};
 
@@ -66,8 +66,8 @@ pub(crate) struct TailSegment {
 
 impl TailSegment {
     /// Prepares the segment for further appends if it is fully readable and at least an eighth is
-    /// unused, and returns its slot. Syncs the recovered records, then zeroes the summary, the
-    /// trailer and any torn tail, which must not reappear.
+    /// unused, and returns its slot. Zeroes the summary, the trailer and any torn tail, which must
+    /// not reappear.
     pub(super) fn reopen(&self, index: &mut Index) -> io::Result<Option<Slot>> {
         let SegmentSource { slot, file, header: SegmentHeader { bytes, .. }, .. } = &self.source;
         let segment = &mut index.segments[*slot as usize];
@@ -76,20 +76,18 @@ impl TailSegment {
         }
         let used = u64::from(self.records_end) + segment.builder().max_len() + TRAILER_SPACE;
         let has_full_length = file.length().is_ok_and(|length| length == *bytes);
-        if !has_full_length || self.is_corrupt || used + bytes / 8 > *bytes {
+        let is_usable = has_full_length && !self.is_corrupt && !file.is_copy_on_write();
+        if !is_usable || used + bytes / 8 > *bytes {
             return Ok(None);
         }
-        file.sync()?;
         fill_with_zeros(&**file, self.records_end.into(), *bytes)?;
         file.sync()?;
         Ok(Some(*slot))
     }
 
-    /// Makes the recovered records durable and writes a trailer that excludes any later bytes.
+    /// Durably writes a trailer that excludes any bytes after the recovered records.
     pub(super) fn seal(self, index: &mut Index) -> io::Result<()> {
         let SegmentSource { slot, file, header, seed } = self.source;
-        // The recovered records, or an existing trailer, may exist only in the page cache.
-        file.sync()?;
         if self.sealed {
             return Ok(());
         }
@@ -132,7 +130,7 @@ impl Directory<'_> {
     }
 
     /// Acquires the lock and returns its guard and the journal ID. Creates the directory and the
-    /// identity file (`JOURNAL`) if needed.
+    /// identity file (`JOURNAL`) if needed. Whatever is read afterwards is durable.
     pub(crate) fn lock_and_init(&self) -> Result<(Box<dyn LockGuard>, u64), OpenError> {
         self.disk.create_dir(self.dir).map_err(|error| match error.kind() {
             io::ErrorKind::AlreadyExists | io::ErrorKind::NotADirectory => {
@@ -148,6 +146,7 @@ impl Directory<'_> {
             LockResult::Acquired(lock) => lock,
             LockResult::Busy(pid) => return Err(OpenError::Locked { dir: self.dir.into(), pid }),
         };
+        self.reload().map_err(self.io_error("syncing the files"))?;
         let uid = match self.read_identity()? {
             Some(uid) => uid,
             None => self
@@ -163,6 +162,36 @@ impl Directory<'_> {
         // then remove files that this process has written to.
         self.disk.sync_dir(self.dir).map_err(self.io_error("syncing the directory"))?;
         Ok((lock, uid))
+    }
+
+    /// Ensures that reads do not return writes that an earlier process has failed to sync.
+    pub(crate) fn reload(&self) -> io::Result<()> {
+        let reload = |name: &str| if_exists(self.disk.reload(&self.dir.join(name)));
+        reload(IDENTITY_FILE)?;
+        let manifest = Manifest::open(self.disk, self.dir, Access::Read)?;
+        let mut listed = manifest.map(|manifest| manifest.entries()).unwrap_or_default();
+        let last = listed.iter().max_by_key(|(_, entry)| entry.generation).map(|(slot, _)| *slot);
+        // A clean shutdown follows the successful syncs of all segments, and none is written again
+        // while it is listed. A backlog can therefore stay in the cache.
+        if let Some(last) = last
+            && (reload(&file_name(last))?.is_none() || !self.is_closed_cleanly(last)?)
+        {
+            listed.retain(|slot, _| *slot == last);
+        }
+        let is_in_doubt =
+            |name: &&String| parse_slot(name).is_some_and(|it| !listed.contains_key(&it));
+        self.disk
+            .list(self.dir)?
+            .iter()
+            .filter(is_in_doubt)
+            .try_for_each(|name| reload(name).map(drop))
+    }
+
+    fn is_closed_cleanly(&self, slot: Slot) -> io::Result<bool> {
+        let file = self.disk.open(&self.dir.join(file_name(slot)), Access::Read)?;
+        let file = TolerantReader::new(&*file);
+        let Ok(header) = read_header(&file)? else { return Ok(false) };
+        Ok(read_trailer(&file, &header)?.is_some_and(|trailer| trailer.clean))
     }
 
     pub(crate) fn lock_holder(&self) -> Result<Option<u32>, OpenError> {
@@ -249,8 +278,8 @@ impl Directory<'_> {
 
     /// Replays all segments.
     ///
-    /// With `segment_bytes`, free segments of other sizes are removed and files with corrupt
-    /// headers are renamed. With `None`, files are opened read-only and nothing is changed.
+    /// With `segment_bytes`, free segments that have another size or reserve no space are removed,
+    /// and files with corrupt headers are renamed. With `None`, nothing is changed.
     /// Without `discard_torn`, the intact records in a torn tail are replayed too.
     pub(crate) fn replay(
         &self,
@@ -297,7 +326,7 @@ impl Directory<'_> {
             max_generation = max_generation.max(header.generation);
             if header.free {
                 let fits = header.bytes == length && segment_bytes == Some(length);
-                if segment_bytes.is_some() && !fits {
+                if segment_bytes.is_some() && (!fits || file.is_copy_on_write()) {
                     let removed = self.disk.remove(&self.dir.join(&name));
                     removed.map_err(self.io_error(format!("removing {name}")))?;
                     continue;

@@ -1,4 +1,4 @@
-//! Randomized workloads on the simulated disk, with crashes at arbitrary steps.
+//! Randomized workloads on the simulated disk, with crashes and failed syncs at arbitrary steps.
 //!
 //! After each crash:
 //!
@@ -411,7 +411,8 @@ fn run(seed: u64, segments: Option<u64>, boots: u64) -> Coverage {
             100
         } else {
             let step = sim.disk.steps() + sim.rng.below(1200);
-            sim.disk.fail_at(step, Fault::Offline);
+            let fault = if sim.rng.one_in(2) { Fault::FailedSync } else { Fault::Offline };
+            sim.disk.fail_at(step, fault);
             600
         };
         let outcome = sim.run_workload(&mut journal, batches);

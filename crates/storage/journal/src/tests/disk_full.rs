@@ -7,9 +7,10 @@ use std::time::Duration;
 use model::id::KeyspaceId;
 
 use super::support::{
-    SEGMENT_BYTES, open, options, put, put_reserved, read, recovered_records, release,
+    SEGMENT_BYTES, apply, open, options, position_file, put, put_reserved, read, recovered_records,
+    release,
 };
-use crate::disk::Disk;
+use crate::disk::{Access, Disk};
 use crate::error::ReadError;
 use crate::inline::InlineJournal;
 use crate::manifest::INITIAL_BYTES;
@@ -415,4 +416,47 @@ fn writer_sleeps_between_free_space_checks() {
     let options = Options { disk_free_min: 1, ..options(Path::new(DIR)) };
     let mut journal = InlineJournal::open(options, Arc::new(SimDisk::new(1))).unwrap().0;
     assert_writer_sleeps(&mut journal, Duration::ZERO, true);
+}
+
+#[test]
+fn position_file_that_needs_space_does_not_stop_the_journal() {
+    let sim = SimDisk::new(1);
+    let disk: Arc<dyn Disk> = Arc::new(sim.clone());
+    let (mut journal, mut now) = (open(&disk, Path::new(DIR)).0, Duration::ZERO);
+    apply(&mut journal, &mut now, (1..=100).map(|seq| put(1, seq, &PAYLOAD)).collect());
+    sim.set_copy_on_write(&position_file().unwrap());
+    sim.set_capacity(sim.used_bytes());
+    for seq in 1..=100 {
+        apply(&mut journal, &mut now, vec![release(1, seq, seq)]);
+    }
+    assert!(sim.refused_writes() > 0);
+    sim.crash();
+    assert_eq!(recovered_records(open(&disk, Path::new(DIR)).1), []);
+}
+
+/// Such files were written by release 0.4.0 on btrfs, or copied there.
+#[test]
+fn copy_on_write_files_are_replaced_on_a_full_disk() {
+    let sim = SimDisk::new(1);
+    let disk: Arc<dyn Disk> = Arc::new(sim.clone());
+    let (mut journal, mut now) = (open(&disk, Path::new(DIR)).0, Duration::ZERO);
+    apply(&mut journal, &mut now, (1..=100).map(|seq| put(1, seq, &PAYLOAD)).collect());
+    drop(journal);
+    sim.kill();
+    let files = || sim.paths().into_iter().filter(|path| path.starts_with(DIR));
+    files().for_each(|path| sim.set_copy_on_write(&path));
+    // The node releases its ballast in order to start.
+    sim.set_capacity(sim.used_bytes() + 2 * INITIAL_BYTES);
+    let options = Options { scrub_rate: 1 << 20, ..options(Path::new(DIR)) };
+    let mut journal = InlineJournal::open(options, Arc::clone(&disk)).unwrap().0;
+    now = journal.run_until_idle(Duration::from_secs(10), 200).unwrap();
+    assert_eq!(journal.stats().damaged_files, 0);
+    // Another program takes what is left.
+    sim.set_capacity(sim.used_bytes());
+    apply(&mut journal, &mut now, vec![release(1, 100, 100)]);
+    sim.set_capacity(u64::MAX);
+    apply(&mut journal, &mut now, vec![release(1, 1, 99)]);
+    for path in files() {
+        assert!(!disk.open(&path, Access::Read).unwrap().is_copy_on_write(), "{}", path.display());
+    }
 }
