@@ -289,6 +289,7 @@ fn node_whose_links_are_reset_skips_no_temporary_queue() {
 
     // The node accepts this publish, because its lease outlasts its links.
     publisher.publish_to_queue(1, "own", "held").unwrap();
+    publisher.flush().unwrap();
     until("the lease ends", || cluster.node(2).log().contains("cannot confirm that the metadata"));
     cluster.reject_connections(2, false);
 
@@ -316,6 +317,7 @@ fn broken_link_skips_no_temporary_queue_of_a_healthy_node() {
         cluster.await_down(near, far);
 
         publisher.publish_to_queue(1, "own", "held").unwrap();
+        publisher.flush().unwrap();
         // A correct node does nothing here. A faulty one would skip the queue after a second.
         std::thread::sleep(Duration::from_secs(3));
         cut(&cluster, false);
@@ -344,6 +346,7 @@ fn only_a_subscriber_that_was_skipped_loses_its_channel() {
     let error = skipped.await_failure(1);
     assert!(matches!(error.reply(), Some((406, text)) if text.contains("missed messages")));
     publisher.publish_to_queue(1, "idle", "received").unwrap();
+    publisher.flush().unwrap();
     assert_eq!(idle.await_delivery(1).unwrap().text(), "received");
 }
 
@@ -353,6 +356,7 @@ fn late_requeue_of_a_fetched_message_is_ignored() {
     let mut home = cluster.channel(0);
     home.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     home.publish_to_queue(1, "q", "job").unwrap();
+    home.round_trip(1).unwrap();
     let (mut first, mut second) = (cluster.channel(1), cluster.channel(1));
     let refetch = |client: &mut Client, channel| {
         cluster.reset_connections(0, 1);
@@ -379,6 +383,7 @@ fn a_refused_declaration_keeps_the_queue_of_an_unreachable_node() {
     let mut owner = cluster.channel(2);
     owner.declare_queue(1, "q", 0, &table! {}).unwrap();
     owner.publish_to_queue(1, "q", "kept").unwrap();
+    owner.round_trip(1).unwrap();
     cluster.isolate(2);
     let arguments = table! {"x-journal" => "misspelt"};
     let error = cluster.channel(0).declare_queue(1, "q", DURABLE, &arguments).unwrap_err();
