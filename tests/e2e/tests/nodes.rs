@@ -66,11 +66,16 @@ fn a_drained_node_has_no_clients_and_no_leaders_until_it_is_revived() {
     assert_eq!(being_drained(&cluster), true);
     assert_eq!(cluster.api(0).get("health/checks/is-in-service").status, 503);
     assert_eq!(cluster.api(0).get("health/checks/node-is-quorum-critical").status, 200);
-    // A drained node gets no new queues or members.
+    // A drained node follows a new queue that needs it, but cannot be added to an existing one.
     let mut other = cluster.channel(1);
     other.declare_queue(1, "new", DURABLE, &quorum_arguments()).unwrap();
     until("the new queue has a leader", || leader(&cluster, 1, "new") != Value::Null);
-    assert!(!members(&cluster, 1, "new").as_array().unwrap().contains(&json!(NODE_NAMES[0])));
+    assert_ne!(leader(&cluster, 1, "new"), json!(NODE_NAMES[0]));
+    until_equal("all members are online", &json!(NODE_NAMES), || {
+        cluster.queue_info(1, "new")["online"].clone()
+    });
+    let removed = leveretctl(&cluster.api(1), &["delete_member", "new", NODE_NAMES[0]]);
+    assert_eq!(removed.code, 0, "{removed:?}");
     let refused =
         cluster.api(1).post("queues/quorum/%2F/new/replicas/add", &json!({"node": NODE_NAMES[0]}));
     assert_eq!(refused.status, 503);

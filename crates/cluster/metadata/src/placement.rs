@@ -83,9 +83,9 @@ pub fn choose_home(
 /// Returns the member nodes of a new quorum queue or stream, initial leader first.
 ///
 /// The declaring node comes first, unless the leader locator is `balanced` or the node does not
-/// accept new queues. The other nodes are chosen by preferring online nodes, then the least used
-/// zone, then a per-queue hash order. The member count is odd and at most the
-/// [`declared_size`]. Nodes in maintenance mode are used only if no other node is online.
+/// accept new queues. The other nodes are chosen by preferring online nodes, then those that are
+/// not drained, then the least used zone, then a per-queue hash order. Outages and drains pass, so
+/// they never reduce the number of members, which is at most the [`declared_size`].
 /// For a stream, `table` must include `x-queue-type`.
 pub fn choose_members(
     state: &State,
@@ -96,23 +96,25 @@ pub fn choose_members(
     defaults: Defaults,
     is_up: impl Fn(NodeId) -> bool,
 ) -> Vec<NodeId> {
-    let queue_hosts = || state.nodes().filter(|node| node.can_host_queues());
     let mut nodes: Vec<&Node> =
-        queue_hosts().filter(|node| node.accepts_new_queues()).map(AsRef::as_ref).collect();
-    if !nodes.iter().any(|node| is_up(node.id)) {
-        nodes = queue_hosts().map(AsRef::as_ref).collect();
-    }
+        state.nodes().filter(|node| node.can_host_queues()).map(AsRef::as_ref).collect();
     if nodes.is_empty() {
         return vec![declaring_node];
     }
     let locator = locator(state, group_kind(table), vhost, queue, table, defaults);
     nodes.sort_by_key(|node| {
         let is_preferred = locator == Locator::ClientLocal && node.id == declaring_node;
-        (!is_up(node.id), !is_preferred, placement_hash(vhost, queue, node.id))
+        (!is_preferred, placement_hash(vhost, queue, node.id))
     });
     let size = declared_size(state, vhost, queue, table, defaults.group_size);
-    let size = usize::try_from(size).unwrap_or(usize::MAX).min(nodes.len());
-    spread_across_zones(nodes, size - usize::from(size % 2 == 0), is_up)
+    let size = round_size(size.min(nodes.len() as u64));
+    spread_across_zones(nodes, usize::try_from(size).unwrap_or(usize::MAX), is_up)
+}
+
+/// Rounds an even size down, because its last member tolerates no further failure. The second
+/// member stays, because it is the only copy that survives the loss of the first.
+fn round_size(size: u64) -> u64 {
+    if size == 2 { size } else { size.saturating_sub(1) | 1 }
 }
 
 /// Returns the `members` that join the group later, because waiting for their nodes would leave it
@@ -128,8 +130,8 @@ fn group_kind(table: &FieldTable) -> QueueKind {
     if requested_kind(table) == QueueKind::Stream { QueueKind::Stream } else { QueueKind::Quorum }
 }
 
-/// Returns the group size that a queue requests, or else `default`, rounded down to an odd number
-/// of at least 1. A quorum queue uses `x-quorum-initial-group-size`. A stream uses the policy key
+/// Returns the group size that a queue requests, or else `default`. Unless it is 2, it is rounded
+/// to an odd number. A quorum queue uses `x-quorum-initial-group-size`. A stream uses the policy key
 /// `initial-cluster-size`, or else `x-initial-cluster-size`.
 pub fn declared_size(
     state: &State,
@@ -148,8 +150,7 @@ pub fn declared_size(
     } else {
         arguments::integer(table, "x-quorum-initial-group-size")
     };
-    let size = requested.and_then(|size| u64::try_from(size).ok()).unwrap_or(default);
-    size.saturating_sub(1) | 1
+    round_size(requested.and_then(|size| u64::try_from(size).ok()).unwrap_or(default))
 }
 
 /// As in RabbitMQ, the policy takes precedence over the arguments, and an unknown name in the
@@ -170,8 +171,8 @@ fn locator(
         .map_or(defaults.locator, |name| Locator::parse(&name).unwrap_or(Locator::ClientLocal))
 }
 
-/// Picks `size` nodes, preferring online nodes, then the least used zone, then the given order. All
-/// nodes without a zone count as one zone.
+/// Picks `size` nodes, preferring online nodes, then those that are not drained, then the least used
+/// zone, then the given order. All nodes without a zone count as one zone.
 fn spread_across_zones(
     mut nodes: Vec<&Node>,
     size: usize,
@@ -182,8 +183,9 @@ fn spread_across_zones(
         let zone_count =
             |node: &Node| chosen.iter().filter(|other| other.zone == node.zone).count();
         // `min_by_key` returns the first minimum, which preserves the given order.
-        let rank = |index: &usize| (!is_up(nodes[*index].id), zone_count(nodes[*index]));
-        let index = (0..nodes.len()).min_by_key(rank).expect("nodes is not empty");
+        let rank = |node: &Node| (!is_up(node.id), node.maintenance, zone_count(node));
+        let index =
+            (0..nodes.len()).min_by_key(|index| rank(nodes[*index])).expect("nodes is not empty");
         chosen.push(nodes.remove(index));
     }
     chosen.into_iter().map(|node| node.id).collect()
@@ -252,24 +254,24 @@ mod tests {
     }
 
     #[test]
-    fn declaring_node_leads_and_group_size_is_odd() {
+    fn declaring_node_leads_and_group_size_is_odd_or_two() {
         let no_arguments = FieldTable::default();
         assert_eq!(place(&State::new(), "q", &no_arguments), [2], "no registered nodes");
-        for (queue_hosts, expected) in [(1, 1), (2, 1), (3, 3), (4, 3), (5, 3)] {
+        for (queue_hosts, expected) in [(1, 1), (2, 2), (3, 3), (4, 3), (5, 3)] {
             let placed = place(&cluster(queue_hosts, 1), "q", &no_arguments);
             assert_eq!(placed.len(), expected, "{queue_hosts} nodes");
             assert!(placed.iter().all(|node| *node <= queue_hosts), "no witness");
             assert!(queue_hosts < 2 || placed[0] == 2);
         }
         let state = cluster(7, 0);
-        for (size, expected) in [(1, 1), (2, 1), (4, 3), (5, 5), (100, 7), (0, 1)] {
+        for (size, expected) in [(1, 1), (2, 2), (4, 3), (5, 5), (100, 7), (0, 1)] {
             let arguments = table([("x-quorum-initial-group-size", integer(size))]);
             assert_eq!(place(&state, "q", &arguments).len(), expected, "requested size {size}");
         }
     }
 
     #[test]
-    fn prefers_online_nodes_and_skips_drained_nodes() {
+    fn prefers_online_nodes_and_then_those_that_are_not_drained() {
         let mut state = cluster(5, 0);
         let no_arguments = FieldTable::default();
         let is_up = |node: NodeId| node.0 != 4 && node.0 != 5;
@@ -284,8 +286,7 @@ mod tests {
         assert_eq!(found, [1, 2, 3]);
         state.apply(Command::SetMaintenance { id: 2, enabled: true }).unwrap();
         let found = place(&state);
-        assert!(!found.contains(&2) && found.len() == 3, "{found:?}");
-        assert!([1, 3].contains(&found[0]), "the leader must be online: {found:?}");
+        assert!(found == [1, 3, 2] || found == [3, 1, 2], "{found:?}");
         for id in [1, 3] {
             state.apply(Command::SetMaintenance { id, enabled: true }).unwrap();
         }
@@ -297,11 +298,28 @@ mod tests {
     }
 
     #[test]
+    fn drained_node_is_a_follower_unless_another_node_can_replace_it() {
+        let stream = table([("x-queue-type", text("stream"))]);
+        for (queue_hosts, size) in [(2, 2), (3, 3), (4, 3)] {
+            let mut state = cluster(queue_hosts, 0);
+            state.apply(Command::SetMaintenance { id: 2, enabled: true }).unwrap();
+            for number in 0..20 {
+                for arguments in [&FieldTable::default(), &stream] {
+                    let found = place(&state, &format!("q{number}"), arguments);
+                    assert!(found.len() == size && found[0] != 2, "{found:?}");
+                    assert_eq!(found.contains(&2), queue_hosts < 4, "{found:?}");
+                }
+            }
+        }
+    }
+
+    #[test]
     fn offline_members_are_voters_unless_they_would_block_the_group() {
         let members = [NodeId(1), NodeId(2), NodeId(3)];
         assert_eq!(late_members(&members, |node| node != NodeId(3)), []);
         assert_eq!(late_members(&members, |node| node == NodeId(1)), members[1..]);
         assert_eq!(late_members(&members, |_| false), []);
+        assert_eq!(late_members(&members[..2], |node| node == NodeId(1)), [NodeId(2)]);
     }
 
     #[test]

@@ -5,8 +5,8 @@
 //!  revive  reopen client listeners; the node is eligible for new queues, members and shovels
 //! ```
 //!
-//! The mode is recorded in the metadata so that all nodes exclude this node from placement. It does
-//! not survive a restart. Quorum queue members stay on the node and keep voting.
+//! The mode is recorded in the metadata so that all nodes prefer other nodes for new queues. It
+//! does not survive a restart. Quorum queue members stay on the node and keep voting.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -236,7 +236,7 @@ settings! {
     quorum_queues: QuorumQueues in "quorum_queue." {
         /// Number of members of a quorum queue declared without x-quorum-initial-group-size,
         /// and of a stream declared without x-initial-cluster-size.
-        /// Rounded down to an odd number.
+        /// An even number above 2 is rounded down.
         initial_group_size: u64 = 3, count(1, 255);
         /// How long a publish or request waits for a majority of the cluster, or for the leader of
         /// its queue, before it fails.
