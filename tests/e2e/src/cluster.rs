@@ -146,6 +146,10 @@ impl ClusterBuilder {
                 .set("cluster.peers", format!("[{}]", peers.join(",")));
             let node_settings = self.node_settings.iter().filter(|(node, ..)| *node == index);
             let mut settings: Vec<(&str, &str)> = vec![("cluster.secret", SECRET)];
+            if peers.len() == 1 {
+                // Saves the seconds for which the node would listen for an existing cluster.
+                settings.push(("cluster.discovery.size", "1"));
+            }
             settings.extend(self.settings.iter().map(|(key, value)| (&**key, &**value)));
             settings.extend(node_settings.map(|(_, key, value)| (&**key, &**value)));
             for (position, (key, value)) in settings.iter().enumerate() {

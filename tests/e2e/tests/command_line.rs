@@ -10,7 +10,7 @@ use e2e::node::{self, Node, NodeBuilder, free_port};
 use crate::tls::{issue_certificate, openssl};
 
 /// A command line that has only the node's data directory to find the node by.
-fn command(node: &Node, line: &str) -> Command {
+pub(crate) fn command(node: &Node, line: &str) -> Command {
     let mut words = line.split(' ');
     let mut command = Command::new(node::binary().with_file_name("leveretctl"));
     command.arg0(words.next().unwrap()).args(words);
@@ -19,13 +19,13 @@ fn command(node: &Node, line: &str) -> Command {
 }
 
 /// Checks the exit code and returns standard output followed by standard error.
-fn expect_exit(command: &mut Command, code: i32) -> String {
+pub(crate) fn expect_exit(command: &mut Command, code: i32) -> String {
     let output = command.output().unwrap();
     assert_eq!(output.status.code(), Some(code), "{command:?}: {output:?}");
     String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
 }
 
-fn ctl(node: &Node, arguments: &str) -> String {
+pub(crate) fn ctl(node: &Node, arguments: &str) -> String {
     expect_exit(&mut command(node, &format!("leveretctl -s {arguments}")), 0)
 }
 

@@ -13,6 +13,7 @@ use e2e::table;
 use e2e::wait::{scaled_count, until, until_equal, until_some};
 use serde_json::{Value, json};
 
+use crate::command_line::{command, ctl, expect_exit};
 use crate::identity::fill;
 use crate::journal_loss::await_three_voters;
 
@@ -79,6 +80,79 @@ fn a_seed_that_has_lost_its_data_waits_for_its_cluster() {
     cluster.node(0).await_log("the existing cluster has no metadata leader");
     cluster.start(2);
     cluster.channel(0).declare_queue(1, "kept", PASSIVE, &table! {}).unwrap();
+}
+
+/// Starts node 0 without peers, and lets the others join. Then kills it and empties its directory.
+fn cluster_with_emptied_founder(size: usize) -> Cluster {
+    let builder =
+        (1..size).fold(ClusterBuilder::new().size(size), |it, node| it.joining_node(node, 0));
+    let mut cluster = builder.start();
+    cluster.channel(1).declare_queue(1, "kept", DURABLE, &table! {}).unwrap();
+    cluster.kill(0);
+    cluster.node(0).wipe();
+    cluster
+}
+
+#[test]
+fn an_emptied_node_without_peers_joins_the_members_that_dial_it() {
+    let mut cluster = cluster_with_emptied_founder(3);
+    cluster.node(0).set("cluster.discovery.size", "0");
+    cluster.start(0);
+    cluster.channel(0).inspect_queue(1, "kept").unwrap();
+}
+
+#[test]
+fn a_second_cluster_stops_serving_and_keeps_its_messages() {
+    const STOPPED: &str = "has formed a second cluster";
+    let mut cluster = cluster_with_emptied_founder(2);
+    cluster.kill(1);
+    cluster.node(0).set("cluster.discovery.size", "0");
+    cluster.start(0);
+    let mut client = cluster.channel(0);
+    client.declare_queue(1, "meanwhile", DURABLE, &quorum_arguments()).unwrap();
+    fill(&cluster, 0, "meanwhile", 10);
+
+    let assert_stopped = |cluster: &Cluster| {
+        let node = &cluster.nodes[0];
+        until("the node is drained", || node.log().contains("entering maintenance mode"));
+        assert!(!node.accepts_amqp());
+        let refused = cluster.api(0).put("queues/%2F/new", &json!({}));
+        assert!(refused.status == 503 && refused.text().contains(STOPPED), "{}", refused.text());
+    };
+    cluster.spawn(1);
+    assert_stopped(&cluster);
+    assert!(client.inspect_queue(1, "meanwhile").is_err(), "the connection is still open");
+    let node = &cluster.nodes[0];
+    assert!(expect_exit(&mut command(node, "leveretctl revive"), 69).contains(STOPPED));
+    let backup = ctl(node, &format!("backup {}", node.temp_dir().join("backup").display()));
+    assert!(backup.contains("10"), "{backup}");
+
+    // The node remembers the other cluster until an operator decides against it.
+    cluster.kill(1);
+    cluster.kill(0);
+    let drains = |cluster: &Cluster| cluster.nodes[0].log().matches("entering maintenance").count();
+    let before = drains(&cluster);
+    cluster.spawn(0);
+    until("the node is drained again", || drains(&cluster) > before);
+    assert_stopped(&cluster);
+    ctl(&cluster.nodes[0], "revive");
+    cluster.node(0).await_ready();
+    cluster.node(0).restart();
+    cluster.await_depth(0, "meanwhile", 10);
+}
+
+/// The members dial the old address of the node, so only DNS can lead it to them.
+#[test]
+fn a_second_cluster_at_a_new_address_finds_the_first_in_dns() {
+    let mut cluster = cluster_with_emptied_founder(2);
+    let address = format!("127.0.0.1:{}", e2e::node::free_port());
+    cluster.node(0).set("listeners.peer", &address);
+    cluster.node(0).set("cluster.peers", "[]");
+    cluster.node(0).start();
+    list_in_dns(&mut cluster, 2);
+    cluster.node(0).stop();
+    cluster.spawn(0);
+    cluster.node(0).await_log("has formed a second cluster");
 }
 
 #[test]

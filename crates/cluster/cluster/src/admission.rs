@@ -248,11 +248,12 @@ impl Cluster {
     }
 
     /// Returns whether this node has reached only nodes of another cluster and is not a majority by
-    /// itself.
+    /// itself, or belongs to a [second cluster](crate::second_cluster).
     pub fn is_foreign(&self) -> bool {
-        self.refused_as_foreign.load(Ordering::Relaxed)
+        let is_refused = self.refused_as_foreign.load(Ordering::Relaxed)
             && self.peers.lock().is_empty()
-            && self.metadata_leader().is_none()
+            && self.metadata_leader().is_none();
+        is_refused || self.check_first_cluster().is_err()
     }
 
     fn admit(&self, peer: &Identity) -> Result<(), Refusal> {
@@ -264,6 +265,7 @@ impl Cluster {
     /// shows that it must not continue.
     pub(super) fn on_handshake(self: Arc<Self>, peer: &Identity) -> Result<(), Refusal> {
         let info = HandshakeInfo::decode(&peer.handshake_info).unwrap_or_default();
+        self.detect_second_cluster(peer);
         match self.admit(peer) {
             Err(refusal) if refusal.reason == Reason::Diverged => {
                 return Err(self.on_diverged(peer, &info, refusal));

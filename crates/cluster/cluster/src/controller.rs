@@ -63,7 +63,11 @@ pub struct ClusterController {
 impl ClusterController {
     /// Runs until shutdown.
     pub async fn run(self) {
-        tokio::join!(self.run_steps(), self.repair_identity_files());
+        tokio::join!(
+            self.run_steps(),
+            self.repair_identity_files(),
+            self.cluster.look_for_first_cluster()
+        );
     }
 
     /// Repairs the identity files before the next boot needs them.
@@ -241,7 +245,10 @@ impl ClusterController {
             return false;
         }
         self.cluster.stored_version.store(version, Ordering::Release);
-        tracing::info!(version, "the upgrade is final; older releases refuse the data directory");
+        tracing::info!(
+            version,
+            "recorded the cluster version; older releases refuse the data directory"
+        );
         true
     }
 
@@ -473,7 +480,7 @@ impl Cluster {
                 if let Some(listed) = listed.filter(|_| configured.is_empty())
                     && !discovery.on_round(&self.name, listed, &self.known_peers(), &peers)?
                 {
-                    return Ok(());
+                    return Err("the members of an existing cluster may yet dial this node".into());
                 }
                 self.bootstrap_cluster(configured, members).await
             }

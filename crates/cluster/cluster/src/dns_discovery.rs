@@ -6,6 +6,9 @@
 //!
 //! A candidate says so in its status before its last round begins, and does not bootstrap while it
 //! sees another. Of two candidates, the later one therefore sees the earlier one or its cluster.
+//!
+//! A node with neither addresses nor peers goes through the same rounds as if DNS listed only
+//! itself, because it may have founded a cluster whose members are still dialling it.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -13,6 +16,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use model::address::Address;
+use peer::identity::Identity;
 use peer::links::Links;
 
 use crate::Cluster;
@@ -36,12 +40,17 @@ pub struct DnsDiscovery {
 }
 
 impl DnsDiscovery {
-    /// Discovery is off if `addresses` is empty. A new cluster needs at least `size` nodes.
+    /// A new cluster needs at least `size` nodes.
     pub fn new(addresses: Vec<Address>, size: usize) -> Self {
         Self { addresses, size, rounds: AtomicU8::new(0) }
     }
 
-    pub(crate) fn is_candidate(&self) -> bool {
+    pub(crate) fn has_addresses(&self) -> bool {
+        !self.addresses.is_empty()
+    }
+
+    /// Returns whether the last round found only empty nodes.
+    pub fn is_candidate(&self) -> bool {
         self.rounds.load(Ordering::SeqCst) > 0
     }
 
@@ -111,13 +120,29 @@ impl DnsDiscovery {
 }
 
 impl Cluster {
-    /// Begins a round by linking to the nodes that DNS lists. Returns `None` if discovery is off.
+    /// Begins a round by linking to the nodes that DNS lists. Returns `None` if the node has only a
+    /// peer list.
     pub(crate) async fn discover_nodes(&self) -> Option<ListedNodes> {
         let group = &self.metadata_group;
-        let links = self.transport.links().filter(|_| !group.discovery.addresses.is_empty())?;
+        let has_rounds = group.discovery.has_addresses() || group.configured_peers.is_empty();
+        let links = self.transport.links().filter(|_| has_rounds)?;
         tokio::time::sleep(ROUND_INTERVAL).await;
-        let (mut listed, mut sockets) = (ListedNodes::new(), Vec::<SocketAddr>::new());
-        for address in &group.discovery.addresses {
+        if !group.discovery.has_addresses() {
+            return Some(vec![Ok(self.name.clone())]);
+        }
+        let listed = self.identify_listed_nodes().await;
+        for node in listed.iter().flatten() {
+            let found = [(node.name.clone(), node.address.clone())].into();
+            self.discovered_peers.lock().add(links, &group.configured_peers, found);
+        }
+        Some(listed.into_iter().map(|answer| answer.map(|node| node.name.to_string())).collect())
+    }
+
+    /// Returns the node at each address that DNS lists, or why it is unknown.
+    pub(crate) async fn identify_listed_nodes(&self) -> Vec<Result<Identity, String>> {
+        let (mut listed, mut sockets) = (Vec::new(), Vec::<SocketAddr>::new());
+        let Some(links) = self.transport.links() else { return listed };
+        for address in &self.metadata_group.discovery.addresses {
             match tokio::net::lookup_host(address.to_string()).await {
                 Ok(resolved) => sockets.extend(resolved.filter(|it| is_served(links, it))),
                 Err(error) if is_unknown_name(&error) => {}
@@ -128,14 +153,8 @@ impl Cluster {
         }
         // DNS servers shuffle their answers, which would change the logged reason in every round.
         sockets.sort_unstable();
-        for answer in join_all(sockets.into_iter().map(|socket| links.identify(socket))).await {
-            if let Ok(node) = &answer {
-                let found = [(node.name.clone(), node.address.clone())].into();
-                self.discovered_peers.lock().add(links, &group.configured_peers, found);
-            }
-            listed.push(answer.map(|node| node.name.to_string()));
-        }
-        Some(listed)
+        listed.extend(join_all(sockets.into_iter().map(|socket| links.identify(socket))).await);
+        listed
     }
 
     /// Returns the names of all peers that this node has dialled or admitted.

@@ -132,7 +132,10 @@ pub(crate) fn next_step(
     let mut members = vec![local_id];
     for other in configured.iter().filter(|other| *other != name) {
         match peers.iter().find(|peer| peer.name == *other) {
-            Some(PeerStatus { id, status: Some(_), .. }) if name < other.as_str() => {
+            // A candidate has no peer list, and forms the cluster alone.
+            Some(PeerStatus { id, status: Some(status), .. })
+                if name < other.as_str() && !status.is_candidate =>
+            {
                 members.push(*id);
             }
             _ => return FormationStep::Wait,
@@ -193,6 +196,9 @@ mod tests {
             next_step(A, "a", &configured, &[unformed("b", B), unresponsive]),
             FormationStep::Wait
         );
+        let candidate = FormationStatus { is_candidate: true, ..FormationStatus::default() };
+        let peers = [unformed("b", B), peer_status("c", C, Some(candidate))];
+        assert_eq!(next_step(A, "a", &configured, &peers), FormationStep::Wait);
         let all = [unformed("b", B), unformed("c", C), unformed("unknown", NodeId(9))];
         assert_eq!(next_step(A, "a", &configured, &all), FormationStep::Bootstrap(vec![A, B, C]));
         assert_eq!(

@@ -17,7 +17,7 @@
 //! |---|---|
 //! | Joining a cluster | [`identity`], [`admission`], `formation`, [`dns_discovery`], [`controller`], [`resync`], [`rollback`] |
 //! | Metadata | [`proposer`], [`proposal`], [`metadata_replica`], [`metadata_store`], [`stored_metadata`], [`read_lease`] |
-//! | A cluster of one | `sole_member` |
+//! | A cluster of one | `sole_member`, [`second_cluster`] |
 //! | Peer traffic | [`channel`], [`transport`], [`discovered_peers`], `partial_partition`, `broken_links`, `downtime` |
 //! | The time of queues | [`clock`] |
 //! | Blocking publishers | [`alarms`], [`resource_alarms`], [`holds`] |
@@ -50,6 +50,7 @@ pub mod read_lease;
 pub mod resource_alarms;
 pub mod resync;
 pub mod rollback;
+pub mod second_cluster;
 mod sole_member;
 pub mod storage_alarms;
 pub mod stored_metadata;
@@ -77,7 +78,7 @@ use raft::hibernation::policy::HibernationPolicy;
 use raft::host::{FailureDetection, Host, Options, StartError};
 use raft::recovered::RecoveredLog;
 use raft::watermark::Watermark;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::channel::ChannelHandler;
@@ -90,6 +91,7 @@ use crate::peer_boots::PeerBoots;
 use crate::proposer::Proposer;
 use crate::resource_alarms::ResourceAlarms;
 use crate::rollback::RollbackDetector;
+use crate::second_cluster::SecondCluster;
 use crate::transport::PeerTransport;
 
 /// ID of the metadata Raft group and of its keyspace.
@@ -109,6 +111,7 @@ pub struct Cluster {
     cluster_id: Mutex<Option<u64>>,
     /// Set when a node of another cluster refuses this node; cleared when a peer connects.
     refused_as_foreign: AtomicBool,
+    pub second_cluster: watch::Sender<SecondCluster>,
     pub name: String,
     pub host: Host,
     pub transport: PeerTransport,
@@ -222,6 +225,7 @@ impl Cluster {
             boot_nonces: deps.boot_nonces,
             cluster_id: Mutex::new(deps.cluster_id),
             refused_as_foreign: AtomicBool::new(false),
+            second_cluster: watch::Sender::default(),
             name: name.to_owned(),
             host,
             transport,

@@ -226,8 +226,9 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns 541 if the node may have missed a change of users or permissions, and obtains no
-    /// lease within ten seconds or [`ReadLease::time_left`].
+    /// lease within ten seconds or [`ReadLease::time_left`], or if it belongs to a second cluster.
     pub async fn admit_client(&self) -> Result<(), Refusal> {
+        self.check_first_cluster()?;
         let lease = self.read_lease();
         if lease.is_valid()
             || self.has_all_changes(changes_access).await

@@ -33,6 +33,7 @@ mod queue_types;
 pub mod reload;
 pub mod rocksdb_store;
 pub mod run;
+mod second_cluster;
 mod start;
 mod subsystem_config;
 mod wiring;

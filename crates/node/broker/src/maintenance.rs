@@ -104,8 +104,10 @@ pub(crate) async fn drain(node: &Node) -> Result<DrainReport, Refusal> {
 /// Leaves maintenance mode.
 ///
 /// # Errors
-/// Fails and keeps the listeners closed if the metadata cannot be updated.
+/// Fails and keeps the listeners closed if the metadata cannot be updated, or the node has met the
+/// cluster that it should have joined.
 pub(crate) async fn revive(node: &Node) -> Result<(), Refusal> {
+    crate::second_cluster::overrule(node).await?;
     set_maintenance(node, false).await?;
     node.maintenance.send_replace(false);
     tracing::info!("left maintenance mode");

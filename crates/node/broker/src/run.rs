@@ -168,8 +168,14 @@ async fn prepare_to_serve(
         node.check_default_queue_type();
         Ok(())
     });
-    if let Ok(result) = tokio::time::timeout(JOIN_GRACE_PERIOD, &mut prepared).await {
-        return result;
+    loop {
+        if let Ok(result) = tokio::time::timeout(JOIN_GRACE_PERIOD, &mut prepared).await {
+            return result;
+        }
+        // A candidate is about to form a cluster, for which it needs no other node.
+        if !node.cluster.metadata_group.discovery.is_candidate() {
+            break;
+        }
     }
     if !node.cluster.is_only_voter() {
         tracing::warn!(

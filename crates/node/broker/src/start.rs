@@ -326,9 +326,7 @@ impl OpenedStorage {
             identity.resync |= identity.formed && !has_group && !identity.metadata_damaged;
             if !has_group && !identity.needs_resync() {
                 // An attempt to join a cluster, if any, ended before the first Raft record.
-                identity.sole_member = is_boot
-                    && config.cluster.peers.is_empty()
-                    && config.cluster.discovery.addresses.is_empty();
+                identity.sole_member = is_boot && config.starts_alone();
                 identity.cluster_id =
                     if identity.sole_member { rand::random_range(1..=u64::MAX) } else { 0 };
             }
@@ -699,6 +697,7 @@ impl OpenedStorage {
             spawn_critical("alarm forwarder", failed, alarm_forwarder),
             spawn_critical("ballast", failed, ballast),
             spawn_critical("stalled disk watch", failed, stall_watch),
+            spawn_critical("second cluster", failed, crate::second_cluster::run(Arc::clone(&node))),
             spawn_critical("evacuation", failed, crate::evacuation::run(Arc::clone(&node))),
             spawn_critical("capacity monitor", failed, capacity_monitor),
         ];

@@ -185,8 +185,8 @@ settings! {
         name: String = "", ANY_TEXT;
         /// Nodes of the cluster, each as "NAME@ADDRESS:PORT" with the address of its peer
         /// listener. All nodes can use the same list. If the list names no other node, an empty
-        /// node starts a cluster of one. A node that joins later needs to list only itself and one
-        /// existing node, and discovers the rest.
+        /// node starts a cluster of one, unless the members of an existing cluster dial it. A node
+        /// that joins later needs to list only itself and one existing node, and discovers the rest.
         peers: Vec<String> = [], list(&[]);
         /// Shared secret with which nodes authenticate each other. Required in a cluster. Use
         /// the same random value of at least 16 characters on all nodes, such as the output of
@@ -209,7 +209,8 @@ settings! {
         addresses: Vec<Address> = "none", ADDRESSES;
         /// Number of nodes that discovery must find, including this one, before it forms a cluster.
         /// Set it to the size of the cluster, so that a node that has lost its data waits even if DNS
-        /// lists none of the others. 0 relies on DNS alone.
+        /// lists none of the others. 0 relies on DNS alone. Without addresses and peers, 1 skips the
+        /// seconds for which an empty node with cluster.secret listens for an existing cluster.
         size: usize = 0, count(0, 1000);
     }
 

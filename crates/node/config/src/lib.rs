@@ -110,7 +110,7 @@ pub struct Cluster {
     pub name: String,
     /// Address of this node's own entry in `cluster.peers`, if any.
     pub advertised: Option<Address>,
-    /// The other nodes. Without them and without discovery, an empty node starts a cluster of one.
+    /// The other nodes; see [`Config::starts_alone`].
     pub peers: Vec<Peer>,
     pub discovery: Discovery,
     /// Shared secret that authenticates nodes. If empty, the peer listener is not opened.
@@ -238,6 +238,15 @@ impl Default for Config {
 }
 
 impl Config {
+    /// Whether an empty node forms a cluster at once. Any other first looks for an existing one.
+    pub fn starts_alone(&self) -> bool {
+        let Cluster { peers, discovery, secret, .. } = &self.cluster;
+        let can_be_dialled = !secret.is_empty() && self.listeners.peer.is_some();
+        peers.is_empty()
+            && discovery.addresses.is_empty()
+            && (!can_be_dialled || discovery.size == 1)
+    }
+
     /// Builds a configuration from `entries`, given in increasing order of precedence.
     ///
     /// # Errors

@@ -505,3 +505,14 @@ fn command_line_accepts_plain_text_and_toml() {
     assert_eq!(read("default_pass=a=b"), Some(Value::Text("a=b".to_owned())));
     assert_eq!(read("default_pass=\""), Some(Value::Text("\"".to_owned())));
 }
+
+#[test]
+fn only_a_node_that_no_member_can_dial_starts_alone() {
+    let starts_alone = |text: &str| from_file(text).unwrap().0.starts_alone();
+    let with_secret =
+        |text: &str| starts_alone(&format!("cluster.secret = \"0123456789abcdef\"\n{text}"));
+    assert!(starts_alone("") && !with_secret(""));
+    assert!(with_secret("listeners.peer = \"none\"") && with_secret("cluster.discovery.size = 1"));
+    assert!(!with_secret("cluster.discovery.size = 1\ncluster.discovery.addresses = \"mq:1\""));
+    assert!(!with_secret("cluster.discovery.size = 1\ncluster.peers = [\"other@mq:1\"]"));
+}

@@ -67,10 +67,12 @@ pub(super) async fn join(
         retained: parking_lot::Mutex::default(),
     });
     let discovery = &config.cluster.discovery;
+    // Without addresses, an operator has chosen to start without the other nodes.
+    let size = if discovery.addresses.is_empty() { 0 } else { discovery.size };
     let group = MetadataGroup {
         identity: IdentityStore::open(&config.data_dir)?,
         configured_peers: config.cluster.peers.iter().map(|peer| peer.name.clone()).collect(),
-        discovery: DnsDiscovery::new(discovery.addresses.clone(), discovery.size),
+        discovery: DnsDiscovery::new(discovery.addresses.clone(), size),
         proposer: Arc::clone(&proposer),
         replica,
         changed,
@@ -80,6 +82,8 @@ pub(super) async fn join(
     };
     let subsystems = opened.subsystems(group, Arc::clone(&router));
     let cluster = Arc::clone(&subsystems.cluster);
+    crate::second_cluster::load(&config.data_dir, &cluster)
+        .map_err(|error| StartError(format!("data_dir {}: {error}", config.data_dir.display())))?;
     let last_move = log.as_ref().and_then(|log| move_queues::find_last_move(opened, log));
     if let Some(log) = log {
         cluster.start_metadata_group(log).await.map_err(StartError::new)?;
