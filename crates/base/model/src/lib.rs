@@ -22,6 +22,7 @@ pub mod position;
 pub mod refusal;
 pub mod scheduling;
 pub mod sequencing;
+pub mod set_aside;
 pub mod settings;
 pub mod stream;
 pub mod tap;

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::id::Seq;
-use crate::time::Millis;
+use crate::time::{Millis, Timestamp};
 
 /// Behaviour when a publish exceeds a length limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -28,6 +28,65 @@ impl Overflow {
             "reject-publish-dlx" => Some(Self::RejectPublishDlx),
             _ => None,
         }
+    }
+}
+
+/// How a classic or quorum queue keeps the messages that nobody chose to discard. A queue has these
+/// settings from [cluster version 2](crate::version::V2) on.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Safeguards {
+    pub at_delivery_limit: AtLimit,
+    pub dead_letters: DeadLetterFallback,
+    /// The queue expires only by a default of the node, so it first sets its messages aside.
+    pub is_expiry_imposed: bool,
+    /// The queue is the [store](crate::set_aside::QUEUE) of its virtual host.
+    pub is_store: bool,
+    /// Messages that may have expired only through this downtime are set aside.
+    pub unverified_downtime: Option<Downtime>,
+}
+
+/// What a queue without a dead letter exchange does with a message that exceeds its delivery limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AtLimit {
+    /// Somebody chose the limit.
+    #[default]
+    Discard,
+    SetAside,
+    /// The message stays, and stops its ordered group.
+    Park,
+}
+
+/// What happens to dead letters that reach no queue.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DeadLetterFallback {
+    #[default]
+    SetAside,
+    /// Somebody chose the `at-most-once` strategy.
+    Discard,
+    /// The policy that names the dead letter exchange skips the queue, so all are set aside.
+    PolicySkipped,
+}
+
+/// A time for which a node was down according to its own clock, and to no other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Downtime {
+    pub from: Timestamp,
+    pub to: Timestamp,
+}
+
+impl Downtime {
+    pub fn duration(self) -> Millis {
+        Millis(self.to.0.saturating_sub(self.from.0))
+    }
+
+    /// The last deadline for which the downtime took at least half of the time that remained.
+    pub fn doubtful_until(self) -> Timestamp {
+        self.to + self.duration()
+    }
+
+    /// Whether the downtime is the main reason for which a message expires at `deadline`.
+    pub fn has_hastened(self, arrived_at: Timestamp, deadline: Timestamp) -> bool {
+        arrived_at < self.to && self.from < deadline && deadline <= self.doubtful_until()
     }
 }
 

@@ -456,9 +456,18 @@ impl DeclareQueue {
 
     /// Declares the queue that stores the retained MQTT messages of `vhost`.
     pub fn retained_store(vhost: Name, user: Name) -> Self {
+        Self::store(vhost, model::mqtt::RETAINED_QUEUE, user)
+    }
+
+    /// Declares the queue that stores the messages that are set aside in `vhost`.
+    pub fn set_aside_store(vhost: Name) -> Self {
+        Self::store(vhost, model::set_aside::QUEUE, "leveret".into())
+    }
+
+    fn store(vhost: Name, name: &str, user: Name) -> Self {
         let mut arguments = FieldTable::default();
         arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
-        Self::privileged(vhost, model::mqtt::RETAINED_QUEUE.into(), arguments, user)
+        Self::privileged(vhost, name.into(), arguments, user)
     }
 }
 

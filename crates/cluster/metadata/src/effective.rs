@@ -11,7 +11,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use model::scheduling::Scheduling;
-use model::settings::{Deduplication, Overflow};
+use model::settings::{Deduplication, Overflow, Safeguards};
 use model::time::Millis;
 use serde_json::{Map, Value};
 
@@ -22,7 +22,7 @@ use crate::objects::policy::Policy;
 use crate::objects::queue::{Queue, QueueKind};
 use crate::pattern::Matcher;
 use crate::state::{CompiledPolicy, QueuePolicies, State, VhostState};
-use crate::{arguments, deduplication, interval, scheduling};
+use crate::{arguments, deduplication, interval, safeguards, scheduling};
 
 /// The effective settings of a queue.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -57,8 +57,12 @@ pub struct QueueSettings {
     pub consumer_timeout: Option<Millis>,
     /// `None` enqueues every message.
     pub deduplication: Option<Deduplication>,
+    /// `None` for streams, and before cluster version 2.
+    pub safeguards: Option<Safeguards>,
     pub policy: Option<Name>,
     pub operator_policy: Option<Name>,
+    /// A policy with a dead letter exchange that would apply if the queue's type had all its keys.
+    pub skipped_policy: Option<Name>,
     /// The policy merged with the operator policy.
     pub effective_policy_definition: Map<String, Value>,
 }
@@ -98,7 +102,7 @@ impl State {
             });
             let settings = resolve_settings(queue, None, limits.as_ref());
             let default = |limit: u64| queue.is_retained_store().then_some(limit);
-            return QueueSettings {
+            let settings = QueueSettings {
                 overflow: Overflow::RejectPublish,
                 max_length: settings.max_length.or(default(DEFAULT_MAX_RETAINED)),
                 max_bytes: settings.max_bytes.or(default(DEFAULT_MAX_RETAINED_BYTES)),
@@ -106,8 +110,18 @@ impl State {
                 dead_letters_at_least_once: queue.delayed_exchange.is_some(),
                 ..settings
             };
+            return if queue.is_set_aside_store() {
+                self.store_settings(queue, settings)
+            } else {
+                settings
+            };
         }
-        resolve_settings(queue, policy, operator)
+        let mut settings = resolve_settings(queue, policy, operator);
+        if self.has_safeguards() && queue.kind.capabilities().destructive_reads {
+            settings.skipped_policy = vhost.skipped_policy(queue).map(|it| Name::clone(&it.name));
+            settings.safeguards = Some(safeguards::resolve(queue, &settings));
+        }
+        settings
     }
 
     /// Returns the target group sizes currently configured for a quorum queue.
@@ -163,11 +177,20 @@ impl VhostState {
         [0, 1].map(|index| Some(&policies?[index].as_ref()?.policy))
     }
 
+    /// See [`QueueSettings::skipped_policy`]. Matches no pattern.
+    fn skipped_policy(&self, queue: &Queue) -> Option<&Policy> {
+        let [applied, _, skipped] = self.queue_policies.get(&queue.name)?;
+        let best = best_match(applied.iter().chain(skipped), |_| true)?;
+        Arc::ptr_eq(best, skipped.as_ref()?).then_some(&best.policy)
+    }
+
     /// Matches a queue that is being declared against all policies.
     pub(crate) fn match_queue(&self, kind: QueueKind, name: &str) -> QueuePolicies {
-        [&self.policies, &self.operator_policies].map(|policies| {
+        let [policy, operator] = [&self.policies, &self.operator_policies].map(|policies| {
             best_match(policies.values(), |policy| policy.applies_to_queue(kind, name)).cloned()
-        })
+        });
+        let skipped = best_match(self.policies.values(), |it| it.denies_dead_letters(kind, name));
+        [policy, operator, skipped.cloned()]
     }
 
     /// Returns the policy that will apply to a queue once it is declared.
@@ -194,6 +217,14 @@ impl CompiledPolicy {
     pub(crate) fn applies_to_queue(&self, kind: QueueKind, name: &str) -> bool {
         self.policy.covers_queue(kind, name)
             && self.supported_kinds.contains(&kind)
+            && self.pattern.matches(name)
+    }
+
+    /// Whether the policy names a dead letter exchange, but skips the queue because of its type.
+    pub(crate) fn denies_dead_letters(&self, kind: QueueKind, name: &str) -> bool {
+        !self.supported_kinds.contains(&kind)
+            && self.policy.definition.contains_key("dead-letter-exchange")
+            && self.policy.covers_queue(kind, name)
             && self.pattern.matches(name)
     }
 
@@ -317,6 +348,8 @@ fn resolve_settings(
             .filter(|_| kind.capabilities().destructive_reads),
         deduplication: deduplication::resolve(kind, arguments, regular, operator)
             .filter(|_| kind.capabilities().deduplication),
+        safeguards: None,
+        skipped_policy: None,
         policy: policy.map(|policy| Name::clone(&policy.name)),
         operator_policy: operator_policy.map(|policy| Name::clone(&policy.name)),
         effective_policy_definition: definition,

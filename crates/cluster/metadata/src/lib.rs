@@ -50,6 +50,7 @@ pub use model::refusal;
 mod fixture;
 mod ids;
 mod quoted;
+mod safeguards;
 #[cfg(test)]
 mod tests;
 

@@ -113,8 +113,9 @@ pub(crate) struct CompiledPolicy {
     pub(crate) supported_kinds: Vec<QueueKind>,
 }
 
-/// The policy and the operator policy of a queue, in this order.
-pub(crate) type QueuePolicies = [Option<Arc<CompiledPolicy>>; 2];
+/// The policy of a queue, its operator policy, and the best of the policies that
+/// [deny it a dead letter exchange](CompiledPolicy::denies_dead_letters), in this order.
+pub(crate) type QueuePolicies = [Option<Arc<CompiledPolicy>>; 3];
 
 impl State {
     /// The lowest queue ID. Lower keyspace IDs are reserved for the broker's own records.
@@ -258,6 +259,12 @@ impl State {
 
     pub fn queue_count(&self, vhost: &str) -> usize {
         self.vhosts.get(vhost).map_or(0, |vhost| vhost.queues.len())
+    }
+
+    /// Like [`Self::queue_count`], without the store of messages that were set aside, which appears
+    /// without anybody asking for it.
+    pub fn listed_queue_count(&self, vhost: &str) -> usize {
+        self.queue_count(vhost) - usize::from(self.set_aside_store(vhost).is_some())
     }
 
     pub fn exclusive_queues(&self, owner: ConnectionId) -> impl Iterator<Item = &Arc<Queue>> {

@@ -23,6 +23,9 @@ pub enum Command {
     /// Like `Enqueue`, but drops or dead-letters the message, as a length limit does, if 100,000
     /// messages or 16 MiB of bodies are ready. Other messages are never dropped to make room.
     EnqueueExpendable(NewMessage),
+    /// Like `Enqueue`, but treats every length limit as `reject-publish`, so that no message is
+    /// dropped or dead-lettered for this one.
+    EnqueueIfRoom(NewMessage),
     /// Adds a consumer, or replies [`Reply::ExclusiveUse`]. No-op if the consumer ID exists.
     Consume(Subscription),
     /// Cancels a consumer. Its messages stay unsettled and can still be settled under its ID. No-op
@@ -97,7 +100,7 @@ pub enum Command {
     Delete {
         /// Refuse if there are consumers.
         if_unused: bool,
-        /// Refuse if there are ready or delayed messages.
+        /// Refuse if there are messages in any state.
         if_empty: bool,
     },
     /// Replaces the effective arguments.
@@ -259,6 +262,6 @@ pub enum Reply {
     Count(u64),
     /// The queue was not deleted because it has consumers.
     InUse,
-    /// The queue was not deleted because it has ready or delayed messages.
+    /// The queue was not deleted because it has messages.
     NotEmpty,
 }

@@ -34,6 +34,7 @@ pub mod browse;
 mod flow;
 mod lifecycle;
 pub mod paging;
+mod safeguards;
 pub mod select;
 mod settle;
 mod snapshot;
@@ -214,7 +215,10 @@ impl Queue {
                 return Reply::Enqueued;
             }
             Command::Enqueue(incoming) | Command::EnqueueExpendable(incoming) => {
-                return self.enqueue(now, &incoming, effects);
+                return self.enqueue(now, &incoming, self.settings.overflow, effects);
+            }
+            Command::EnqueueIfRoom(incoming) => {
+                return self.enqueue(now, &incoming, Overflow::RejectPublish, effects);
             }
             Command::Settle { consumer, first, last, outcome, more } => {
                 self.settle(now, consumer, first, last, outcome, more, effects);
@@ -509,7 +513,13 @@ impl Queue {
         &self.settings
     }
 
-    fn enqueue(&mut self, now: Timestamp, new: &NewMessage, effects: &mut Vec<Effect>) -> Reply {
+    fn enqueue(
+        &mut self,
+        now: Timestamp,
+        new: &NewMessage,
+        overflow: Overflow,
+        effects: &mut Vec<Effect>,
+    ) -> Reply {
         if !self.is_new_seq(new.seq) {
             return Reply::Duplicate;
         }
@@ -517,7 +527,8 @@ impl Queue {
         self.expire(now, effects);
         if let Some(reason) = new.restored.and_then(|state| state.dead_letter_reason) {
             self.on_entered(new.seq);
-            self.discard(message, reason, effects);
+            let is_kept = self.settings.dead_letter || self.settings.safeguards.is_some();
+            self.remove(message, reason, is_kept, effects);
             return Reply::Enqueued;
         }
         let burst_consumer = self.assign_burst(now, &message, effects);
@@ -527,20 +538,23 @@ impl Queue {
         {
             return Reply::Rejected;
         }
-        if self.settings.overflow != Overflow::DropHead
-            && new.restored.is_none()
-            && self.exceeds_limits(Some(&message))
-        {
-            if self.settings.dead_letters_refusals() {
-                self.on_entered(new.seq);
-                self.discard(message, DeadLetterReason::MaxLen, effects);
+        if overflow != Overflow::DropHead && new.restored.is_none() {
+            if self.settings.is_store() {
+                if let Some(reply) = self.make_room(message, group.is_some(), effects) {
+                    return reply;
+                }
+            } else if self.exceeds_limits(Some(&message)) {
+                if overflow == Overflow::RejectPublishDlx && self.settings.dead_letter {
+                    self.on_entered(new.seq);
+                    self.discard(message, DeadLetterReason::MaxLen, effects);
+                }
+                return Reply::Rejected;
             }
-            return Reply::Rejected;
         }
         self.on_entered(new.seq);
         self.record_arrival(new.seq, now);
         if self.is_limited() {
-            let lacks_key = group.is_none() && new.restored.is_none();
+            let lacks_key = group.is_none() && new.restored.is_none() && !self.settings.is_store();
             self.record_publish(lacks_key && self.settings.scheduling.groups.is_some());
             match group {
                 Some(group) => self.ready.push_keyed(message, group),
@@ -856,14 +870,26 @@ impl Queue {
             || self.settings.max_length_bytes.is_some_and(|max| bytes > max)
     }
 
-    /// Dead-letters a removed message, or releases it if there is no dead letter exchange.
+    /// Dead-letters a removed message, or releases it if somebody chose that.
     fn discard(&mut self, message: Message, reason: DeadLetterReason, effects: &mut Vec<Effect>) {
+        let is_kept = self.settings.dead_letter || self.must_set_aside(&message, reason);
+        self.remove(message, reason, is_kept, effects);
+    }
+
+    /// With `is_kept`, the message becomes a pending dead letter.
+    fn remove(
+        &mut self,
+        message: Message,
+        reason: DeadLetterReason,
+        is_kept: bool,
+        effects: &mut Vec<Effect>,
+    ) {
         let seq = message.seq;
         self.ready.on_finished(seq);
         self.evicted +=
             u64::from(matches!(reason, DeadLetterReason::Expired | DeadLetterReason::MaxLen));
         let [dropped, dead_lettered] = Exit::FAILURES[reason as usize];
-        if self.settings.dead_letter {
+        if is_kept {
             self.on_removed(dead_lettered, 1, []);
             self.dead_letters.push(message, reason);
             // A deletion that is already requested must wait for this dead letter too.
@@ -891,7 +917,7 @@ impl Queue {
 
     /// Whether `Effect::Expired` was emitted and the queue has not been used since.
     pub fn has_expired(&self) -> bool {
-        self.expired
+        self.expired && !self.must_evacuate()
     }
 
     /// An unreachable node may have consumers that the queue no longer knows. Their clients learn of

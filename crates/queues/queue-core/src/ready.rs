@@ -300,6 +300,14 @@ impl ReadyMessages {
         Some(message)
     }
 
+    /// Removes the oldest message without a key of the lowest priority, if that is at most `max`.
+    pub(crate) fn evict(&mut self, max: u8) -> Option<Message> {
+        let lowest = self.levels.iter_mut().rfind(|level| !level.is_empty());
+        let message = lowest.filter(|level| level.priority <= max)?.pop()?;
+        self.untrack(&message);
+        Some(message)
+    }
+
     /// Whether [`Self::drop_head`] would have to wait for a page.
     pub(crate) fn is_next_drop_paged(&self, last: Seq) -> bool {
         let level = self.levels.iter().rfind(|level| level.has_message_up_to(last));

@@ -1,15 +1,16 @@
 //! Effective queue settings: declaration arguments merged with policies.
 
 use model::scheduling::Scheduling;
-use model::settings::Overflow;
+use model::settings::{Overflow, Safeguards};
 use model::time::Millis;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// The effective arguments of a queue.
 ///
 /// The driver merges declaration arguments, policies and operator policies, and passes changes to
 /// the state machine with `Command::Configure`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 #[expect(clippy::struct_excessive_bools, reason = "independent queue arguments")]
 pub struct Settings {
     /// Maximum number of ready and delayed messages (`x-max-length`). `None` means no limit.
@@ -50,7 +51,46 @@ pub struct Settings {
     /// Delete the queue when its last consumer is cancelled. A queue that never had a consumer is
     /// kept.
     pub auto_delete: bool,
+    #[serde(skip)]
     pub semantics: Semantics,
+    /// `None` selects the behaviour of cluster version 1.
+    #[serde(skip)]
+    pub safeguards: Option<Safeguards>,
+}
+
+/// The derived fields of [`Settings`], followed by the two that it skips.
+#[derive(Serialize, Deserialize)]
+struct StoredSettings(#[serde(with = "Settings")] Settings, StoredSemantics);
+
+/// Cluster version 1 stores a [`Semantics`] in this place, which encodes like the first two variants.
+#[derive(Serialize, Deserialize)]
+enum StoredSemantics {
+    Classic,
+    Quorum,
+    Guarded(Semantics, Safeguards),
+}
+
+impl Serialize for Settings {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let semantics = match (self.semantics, self.safeguards) {
+            (Semantics::Classic, None) => StoredSemantics::Classic,
+            (Semantics::Quorum, None) => StoredSemantics::Quorum,
+            (semantics, Some(safeguards)) => StoredSemantics::Guarded(semantics, safeguards),
+        };
+        StoredSettings(self.clone(), semantics).serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Settings {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let StoredSettings(settings, stored) = StoredSettings::deserialize(deserializer)?;
+        let (semantics, safeguards) = match stored {
+            StoredSemantics::Classic => (Semantics::Classic, None),
+            StoredSemantics::Quorum => (Semantics::Quorum, None),
+            StoredSemantics::Guarded(semantics, safeguards) => (semantics, Some(safeguards)),
+        };
+        Ok(Self { semantics, safeguards, ..settings })
+    }
 }
 
 /// Selects classic or quorum queue semantics.
@@ -66,9 +106,10 @@ pub struct Settings {
 /// | single active consumer | highest priority, then oldest; never preempted | highest priority, then oldest; preempted by a higher priority once its messages are settled |
 /// | delivery count is persisted by | `Effect::MetaChanged` | the log and snapshots |
 /// | at-least-once dead-lettering | no | optional |
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Semantics {
     /// Follows RabbitMQ's classic queues.
+    #[default]
     Classic,
     /// Follows the quorum queues of RabbitMQ 4.3.
     Quorum,
@@ -92,6 +133,7 @@ impl Settings {
             consumer_timeout: None,
             auto_delete: false,
             semantics,
+            safeguards: None,
         }
     }
 
@@ -118,6 +160,11 @@ impl Settings {
     /// Whether a publish that exceeds the length limits is dead-lettered as well as refused.
     pub fn dead_letters_refusals(&self) -> bool {
         self.dead_letter && self.overflow == Overflow::RejectPublishDlx
+    }
+
+    /// Whether the queue stores the messages that were [set aside](model::set_aside).
+    pub fn is_store(&self) -> bool {
+        self.safeguards.is_some_and(|it| it.is_store)
     }
 
     /// Whether retries back off exponentially.

@@ -382,7 +382,10 @@ impl QuorumQueue {
         if replica.withholds_settings() && cx.cluster.has_current_metadata() {
             replica.release_settings(&self.proxy.spec);
         }
-        replica.follow_cluster_version(|| self.host.cluster_version());
+        // A change of the metadata reaches the settings before it is published to the host.
+        replica.follow_cluster_version(|| {
+            self.host.cluster_version().max(self.proxy.spec.settings.version())
+        });
         while let Some(entry) = replica.next_proposal(cx.now) {
             if !self.host.propose(self.proxy.spec.id, entry.clone()) {
                 replica.on_proposal_rejected(entry);

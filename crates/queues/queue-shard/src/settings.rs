@@ -5,6 +5,7 @@ use metadata::objects::Name;
 use metadata::objects::queue::{Queue, QueueKind};
 use model::settings::{Deduplication, Retention};
 use model::time::Millis;
+use model::version;
 use queue_core::settings::{Semantics, Settings};
 use serde::{Deserialize, Serialize};
 
@@ -84,6 +85,7 @@ impl TypeSettings {
             consumer_timeout: effective.consumer_timeout.or(default_consumer_timeout),
             auto_delete: queue.auto_delete,
             semantics,
+            safeguards: effective.safeguards,
         };
         let deduplication = effective.deduplication.clone();
         match queue.kind {
@@ -110,6 +112,11 @@ impl TypeSettings {
             Self::Classic(queue) | Self::Quorum { queue, .. } => Some(queue),
             Self::Stream(_) | Self::Delay(_) | Self::Retained(_) => None,
         }
+    }
+
+    /// The lowest cluster version that can store these settings.
+    pub fn version(&self) -> u8 {
+        self.queue().and_then(|queue| queue.safeguards).map_or(version::INITIAL, |_| version::V2)
     }
 
     /// `None` if duplicates are accepted.

@@ -88,7 +88,7 @@ impl State {
     /// Validates `queue.purge`, and returns the queue.
     ///
     /// # Errors
-    /// Those of [`Self::check_use_queue`], except that a policymaker may purge retained messages.
+    /// Those of [`Self::check_use_queue`], except that an operator may purge an internal store.
     pub fn check_purge_queue(
         &self,
         vhost: &str,
@@ -96,11 +96,11 @@ impl State {
         connection: Option<ConnectionId>,
         access: Option<&Access>,
     ) -> Result<Arc<Queue>> {
-        let Some(store) = self.queue(vhost, name).filter(|queue| queue.is_retained_store()) else {
+        let Some(store) = self.queue(vhost, name).filter(|queue| is_store(queue)) else {
             return self.check_use_queue(vhost, name, connection, access);
         };
         access.map_or(Ok(()), |access| access.check_queue(self, Right::Read, name))?;
-        check_policymaker(store, "purge", access)?;
+        check_operator(store, "purge", access)?;
         Ok(Arc::clone(store))
     }
 
@@ -136,8 +136,8 @@ impl State {
             access.check_queue(self, Right::Configure, name)?;
         }
         let Some(queue) = self.queue(vhost, name) else { return Ok(None) };
-        if queue.is_retained_store() {
-            check_policymaker(queue, "delete", access)?;
+        if is_store(queue) {
+            check_operator(queue, "delete", access)?;
         }
         if queue.delayed_exchange.is_some() {
             queue.check_client_access().map_err(|refusal| {
@@ -183,7 +183,8 @@ impl State {
         deduplication::check(&object, &arguments, kind)?;
         self.resolve_journal(declare, &arguments)?;
         if let Some(limit) = self.vhost_limit(&declare.vhost, VhostLimit::MaxQueues)
-            && self.queue_count(&declare.vhost) as u64 >= limit
+            && &*declare.name != model::set_aside::QUEUE
+            && self.listed_queue_count(&declare.vhost) as u64 >= limit
         {
             return Err(Refusal::precondition(format!(
                 "cannot declare queue '{}': queue limit in vhost '{}' ({limit}) is reached",
@@ -246,14 +247,21 @@ fn check_not_temporary(object: &str, kind: QueueKind, declare: &DeclareQueue) ->
     Ok(())
 }
 
-/// Topic permissions would be pointless if a client could remove the retained messages of all topics.
-fn check_policymaker(store: &Queue, action: &str, access: Option<&Access>) -> Result {
-    let is_operator = |tag: &String| matches!(tag.as_str(), "administrator" | "policymaker");
+fn is_store(queue: &Queue) -> bool {
+    queue.is_retained_store() || queue.is_set_aside_store()
+}
+
+/// A store has the messages of all topics or queues, so permissions would be pointless if any client
+/// could empty it.
+fn check_operator(store: &Queue, action: &str, access: Option<&Access>) -> Result {
+    let (article, role) =
+        if store.is_retained_store() { ("a", "policymaker") } else { ("an", "administrator") };
+    let is_operator = |tag: &String| tag == "administrator" || tag == role;
     if access.is_none_or(|it| it.user.tags.iter().any(is_operator)) {
         return Ok(());
     }
     let queue = quoted::queue(&store.vhost, &store.name);
-    Err(Refusal::access_refused(format!("only a policymaker may {action} {queue}")))
+    Err(Refusal::access_refused(format!("only {article} {role} may {action} {queue}")))
 }
 
 /// Rejects access to another connection's exclusive queue.

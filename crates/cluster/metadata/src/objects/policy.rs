@@ -26,7 +26,8 @@ impl Policy {
     /// RabbitMQ has no internal queues, so a pattern such as `.*` is not meant for them. It must
     /// spell out the start of their name.
     pub fn covers_queue(&self, kind: QueueKind, name: &str) -> bool {
-        let mut prefixes = ["amq.delayed", model::mqtt::RETAINED_QUEUE].into_iter();
+        let mut prefixes =
+            ["amq.delayed", model::mqtt::RETAINED_QUEUE, model::set_aside::QUEUE].into_iter();
         let internal = prefixes.find(|prefix| name.starts_with(prefix));
         self.apply_to.covers_queue(kind)
             && internal.is_none_or(|prefix| self.pattern.replace('\\', "").contains(prefix))

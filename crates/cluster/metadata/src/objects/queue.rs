@@ -60,10 +60,15 @@ impl Queue {
         &*self.name == model::mqtt::RETAINED_QUEUE
     }
 
+    /// Whether the queue stores the messages that were set aside in its virtual host.
+    pub fn is_set_aside_store(&self) -> bool {
+        &*self.name == model::set_aside::QUEUE
+    }
+
     /// Whether the broker has declared the queue for itself. It is then no definition, and clients
     /// cannot use it.
     pub fn is_internal(&self) -> bool {
-        self.delayed_exchange.is_some() || self.is_retained_store()
+        self.delayed_exchange.is_some() || self.is_retained_store() || self.is_set_aside_store()
     }
 
     /// Checks that clients may address the queue.
@@ -71,15 +76,14 @@ impl Queue {
     /// # Errors
     /// 403 for an internal queue.
     pub fn check_client_access(&self) -> Result {
-        if self.is_retained_store() {
-            return Err(Refusal::access_refused(format!(
-                "{} stores retained MQTT messages and cannot be used directly",
-                quoted::queue(&self.vhost, &self.name)
-            )));
-        }
-        let Some(exchange) = &self.delayed_exchange else { return Ok(()) };
+        let purpose = match &self.delayed_exchange {
+            Some(exchange) => format!("belongs to delayed exchange '{exchange}'"),
+            None if self.is_retained_store() => "stores retained MQTT messages".to_owned(),
+            None if self.is_set_aside_store() => "stores messages that were set aside".to_owned(),
+            None => return Ok(()),
+        };
         Err(Refusal::access_refused(format!(
-            "{} belongs to delayed exchange '{exchange}' and cannot be used directly",
+            "{} {purpose} and cannot be used directly",
             quoted::queue(&self.vhost, &self.name)
         )))
     }

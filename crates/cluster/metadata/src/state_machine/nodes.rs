@@ -121,6 +121,8 @@ impl State {
         if version > self.version() {
             self.version = version;
             out.put_record(Record::Version(version));
+            // Effective settings depend on the version.
+            out.queues_changed.extend(self.all_queues().map(|queue| queue.id));
         }
         Ok(())
     }

@@ -71,7 +71,10 @@ impl State {
             let mut policies = state.queue_policies.get(&queue.name).cloned().unwrap_or_default();
             let applies =
                 |policy: &CompiledPolicy| policy.applies_to_queue(queue.kind, &queue.name);
-            if change.update(&mut policies[usize::from(operator)], applies) {
+            let denies =
+                |policy: &CompiledPolicy| policy.denies_dead_letters(queue.kind, &queue.name);
+            let is_denial_changed = !operator && change.update(&mut policies[2], denies);
+            if change.update(&mut policies[usize::from(operator)], applies) || is_denial_changed {
                 state.queue_policies.insert(Arc::clone(&queue.name), policies);
                 out.queues_changed.push(queue.id);
             }

@@ -95,6 +95,7 @@ impl State {
         let vhost = self.require_vhost_mut(name)?;
         out.created = vhost.limits.insert(limit, value).is_none();
         out.put_record(Record::VhostLimit(name, limit, value));
+        out.queues_changed.extend(self.set_aside_store(name).map(|store| store.id));
         out.access_changed = true;
         Ok(())
     }
@@ -120,6 +121,7 @@ impl State {
         if limit.is_some() && !out.deleted {
             return Err(not_found("limit of vhost", name));
         }
+        out.queues_changed.extend(self.set_aside_store(name).map(|store| store.id));
         Ok(())
     }
 }

@@ -65,8 +65,11 @@ impl Queue {
         effects: &mut Vec<Effect>,
     ) -> Reply {
         let count = self.ready.len() + self.delayed.len();
-        // No client has received an acquired message, and its move may still put it back.
-        if if_empty && (count > 0 || !self.acquired.is_empty() || !self.dead_letters.is_empty()) {
+        let may_return = match self.settings.safeguards {
+            Some(_) => self.unsettled_count > 0,
+            None => !self.acquired.is_empty(),
+        };
+        if if_empty && (count > 0 || may_return || !self.dead_letters.is_empty()) {
             return Reply::NotEmpty;
         }
         if if_unused && self.consumers.live_count() > 0 {
@@ -105,8 +108,10 @@ impl Queue {
         let scheduling = &self.settings.scheduling;
         self.limits.rate.on_rate_changed(now, scheduling.rate);
         self.ready.configure_groups(now, scheduling.groups.as_ref().map(|it| it.rules));
-        // Idle time before the change must not count towards the new `x-expires`.
-        if previous.expires != self.settings.expires {
+        // Neither idle time before the change nor unverified downtime counts towards `x-expires`.
+        let idle_rules =
+            |it: &Settings| (it.expires, it.safeguards.and_then(|it| it.unverified_downtime));
+        if idle_rules(&previous) != idle_rules(&self.settings) {
             self.mark_used(now);
         }
         if previous.single_active_consumer != self.settings.single_active_consumer {
@@ -127,7 +132,12 @@ impl Queue {
     pub(super) fn tick(&mut self, now: Timestamp, effects: &mut Vec<Effect>) {
         self.check_consumer_timeouts(now, effects);
         self.catch_up(now, effects);
-        if self.idle_deadline() <= now {
+        if self.idle_deadline() > now {
+            return;
+        }
+        if self.must_evacuate() {
+            self.evacuate(effects);
+        } else {
             self.expired = true;
             effects.push(Effect::Expired);
         }
@@ -135,7 +145,7 @@ impl Queue {
 
     fn idle_deadline(&self) -> Timestamp {
         match self.settings.expires {
-            Some(expires) if self.is_unused() && !self.expired => self.last_used_at + expires,
+            Some(expires) if self.is_unused() && !self.has_expired() => self.last_used_at + expires,
             _ => NEVER,
         }
     }

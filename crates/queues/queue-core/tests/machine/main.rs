@@ -16,4 +16,5 @@ mod proptests;
 mod regressions;
 mod requeue;
 mod rules;
+mod safeguards;
 mod scheduling;

@@ -492,6 +492,7 @@ impl Model {
             Command::Enqueue(incoming) | Command::EnqueueExpendable(incoming) => {
                 self.enqueue(incoming)
             }
+            Command::EnqueueIfRoom(_) => unreachable!("no scenario moves a message in"),
             Command::Consume(subscription) => self.consume(subscription),
             Command::Cancel { consumer } if self.find(consumer).is_none() => Reply::Done,
             Command::Cancel { consumer } => self.cancel(|id| id == consumer),

@@ -89,6 +89,7 @@ fn settings(semantics: Semantics) -> impl Strategy<Value = Settings> {
         at_least_once: rest.2.is_some(),
         single_active_consumer: rest.4,
         semantics,
+        safeguards: None,
     })
 }
 
