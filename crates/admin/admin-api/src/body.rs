@@ -9,6 +9,7 @@ pub mod definitions;
 pub mod discards;
 pub mod health;
 pub mod journals;
+pub mod loss;
 pub mod members;
 pub mod messages;
 pub mod statistics;

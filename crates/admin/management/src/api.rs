@@ -33,6 +33,7 @@ mod groups;
 mod health;
 mod journals;
 mod limits;
+mod loss;
 mod messages;
 mod moves;
 mod node_config;

@@ -29,6 +29,7 @@ use utoipa::ToSchema;
 use super::access::Access;
 use super::context::RequestContext;
 use super::router::{Route, handler};
+use super::{loss, queues};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
 use crate::http::{properties, table};
@@ -107,6 +108,8 @@ struct QueuedMessagePage {
     /// The `cursor` that continues the scan, or null at its end. It can be set although `items` is
     /// empty. A scan excludes messages that were published after its first page.
     next: Option<String>,
+    /// As `shown`, makes a deletion or move fail if these IDs may have been reused.
+    token: String,
 }
 
 /// A message as its queue stores it.
@@ -166,6 +169,8 @@ async fn list(uri: OriginalUri, cx: RequestContext) -> ApiResult {
         return Err(ApiError::bad_request("header_value requires header"));
     }
     let mut range = parse_cursor(params.cursor.as_deref())?;
+    let [vhost, name] = cx.params();
+    let token = loss::listing_token(&cx, queues::find(&cx, vhost, name)?).await;
     let _memory = cx.memory.reserve(peak_bytes(MAX_RESULT_BYTES)).await?;
     if let (Some(time), None) = (params.since, &params.cursor) {
         if cx.state.queue_by_id(queue).is_none_or(|queue| queue.kind != QueueKind::Stream) {
@@ -173,12 +178,12 @@ async fn list(uri: OriginalUri, cx: RequestContext) -> ApiResult {
         }
         let page = read_page(&*cx.node, queue, Cursor::Since(time), 1, 0).await?;
         let Some(first) = page.messages.first() else {
-            return Ok(ApiResponse::json(&QueuedMessagePage::default()));
+            return Ok(ApiResponse::json(&QueuedMessagePage { token, ..Default::default() }));
         };
         range.first = first.seq.0;
     }
     let page = scan(&*cx.node, queue, range, &params).await?;
-    Ok(ApiResponse::json(&page))
+    Ok(ApiResponse::json(&QueuedMessagePage { token, ..page }))
 }
 
 /// Returns a message without changing it.

@@ -24,13 +24,14 @@ use tokio::runtime::Handle;
 use super::access::Access;
 use super::router::{BodyKind, RouteOptions};
 use super::user_scheduler::UserScheduler;
-use super::{authentication, health, readiness};
+use super::{authentication, health, loss, readiness};
 use crate::clock::now_ms;
 use crate::config::ManagementConfig;
 use crate::http::body::{JsonObject, decode};
 use crate::http::client::ControlSocket;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::reserved::UserMemory;
+use crate::http::response::ApiResponse;
 use crate::http::upload::{BODY_COPIES, MAX_BODY_BYTES, MAX_STRUCTURE_BYTES, Upload, discard};
 use crate::http::uri::{Query, Segment, split_path};
 use crate::sampler::{Rates, SharedRates};
@@ -261,6 +262,15 @@ async fn handle(
         });
         cx.user = user.ok_or_else(|| ApiError::not_authenticated("Not_Authorized"))?;
         cx.authorize(options.access)?;
+        match options.removal {
+            Some(removal) if template.starts_with(loss::PREFIX) => {
+                return Ok(ApiResponse::json(&loss::check(&cx, removal).await?).into_response());
+            }
+            Some(removal) if cx.query.get("shown").is_some() => {
+                loss::check(&cx, removal).await?;
+            }
+            _ => {}
+        }
         let (node, memory) = (Arc::clone(&cx.node), cx.memory.clone());
         parts.extensions.insert(Arc::new(cx));
         let mut response = next.run(Request::from_parts(parts, axum::body::Body::empty())).await;

@@ -45,6 +45,7 @@ use self::file::{
 };
 use super::access::Access;
 use super::context::RequestContext;
+use super::loss::Removal;
 use super::overview::format_timestamp;
 use super::parameters::GlobalParameterBody;
 use super::permissions::{PermissionBody, TopicPermissionBody};
@@ -99,7 +100,8 @@ pub(super) fn routes() -> Vec<Route> {
             .changes_policies()
             .body(BodyKind::Definitions)
             .alias("/all-configuration")
-            .alias("/definitions/{vhost}"),
+            .alias("/definitions/{vhost}")
+            .removes(Removal::Import),
         dry_run::route(),
     ]
 }
@@ -428,6 +430,13 @@ fn skipped_refusals(
         }
         _ => &[],
     }
+}
+
+/// The commands of an import that can make existing queues lose messages.
+pub(super) fn planned_policies(cx: &RequestContext) -> ApiResult<Vec<Command>> {
+    let mut commands = plan_request(cx)?.commands;
+    commands.retain(|it| matches!(it, Command::PutPolicy(_) | Command::PutOperatorPolicy(_)));
+    Ok(commands)
 }
 
 fn plan_request(cx: &RequestContext) -> ApiResult<ImportPlan> {

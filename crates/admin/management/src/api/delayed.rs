@@ -4,8 +4,8 @@ use admin_api::delayed::{DelayedMessage, DelayedQuery};
 use axum::extract::OriginalUri;
 use axum::http::StatusCode;
 use metadata::access::Right;
+use metadata::objects::queue::Queue;
 use model::cursor::DelayedPosition;
-use model::id::QueueId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -13,6 +13,7 @@ use super::access::Access;
 use super::browse::parse_query;
 use super::context::RequestContext;
 use super::exchanges;
+use super::loss::{self, Removal};
 use super::router::{Route, handler};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
@@ -25,7 +26,7 @@ const PAGE_BYTES: usize = 1 << 20;
 pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::VhostPermission, handler!(list)),
-        Route::new(Access::VhostPermission, handler!(purge)),
+        Route::new(Access::VhostPermission, handler!(purge)).removes(Removal::Exchange),
         Route::new(Access::VhostPermission, handler!(cancel)),
     ]
 }
@@ -47,6 +48,8 @@ struct PendingMessagePage {
     /// The `cursor` of the next page, or null on the last page. Any page can be shorter than
     /// `count`.
     next: Option<String>,
+    /// As `shown`, makes a cancellation fail if the exchange has been declared again.
+    token: String,
 }
 
 /// A message whose delay has not elapsed.
@@ -89,10 +92,12 @@ async fn list(uri: OriginalUri, cx: RequestContext) -> ApiResult {
     let after = params.cursor.as_deref().map(parse_cursor).transpose()?.unwrap_or_default();
     let max_messages = params.count.unwrap_or(DEFAULT_COUNT).clamp(1, MAX_COUNT);
     let _memory = cx.memory.reserve(PAGE_BYTES).await?;
+    let (token, queue) = (loss::listing_token(&cx, queue).await, queue.id);
     let page = cx.node.delayed_messages(DelayedQuery { queue, after, max_messages }).await?;
     let response = PendingMessagePage {
         items: page.messages.into_iter().map(PendingMessage::from).collect(),
         next: page.next.map(|next| format!("{}-{}", next.due_ms, next.id)),
+        token,
     };
     Ok(ApiResponse::json(&response))
 }
@@ -104,7 +109,7 @@ async fn list(uri: OriginalUri, cx: RequestContext) -> ApiResult {
 #[utoipa::path(delete, path = "/exchanges/{vhost}/{exchange}/contents", responses((status = 204)))]
 async fn purge(cx: RequestContext) -> ApiResult {
     let queue = find_delay_queue(&cx, Right::Configure).await?;
-    let count = cx.node.purge_delayed(queue).await?;
+    let count = cx.node.purge_delayed(queue.id).await?;
     let [vhost, exchange] = cx.params();
     let by = cx.actor.as_str();
     tracing::info!(target: "audit", by, vhost, exchange, count, "purged delayed messages");
@@ -116,7 +121,8 @@ async fn purge(cx: RequestContext) -> ApiResult {
 /// Requires configure permission on the exchange. Fails with 404 if the message is unknown or
 /// already due, and with 400 for an exchange of another type.
 #[utoipa::path(delete, path = "/exchanges/{vhost}/{exchange}/delayed/{id}",
-    responses((status = 204)))]
+    params(("shown" = Option<String>, Query, description = "The `token` of the message listing.")),
+    responses((status = 204), (status = 412)))]
 async fn cancel(cx: RequestContext) -> ApiResult {
     let queue = find_delay_queue(&cx, Right::Configure).await?;
     let [vhost, exchange, text] = cx.params();
@@ -126,7 +132,8 @@ async fn cancel(cx: RequestContext) -> ApiResult {
         ApiError::new(StatusCode::NOT_FOUND, "not_found", reason)
     };
     let id: u64 = text.parse().map_err(|_| not_pending())?;
-    if !cx.node.cancel_delayed(queue, id).await? {
+    loss::check_listing(&cx, queue).await?;
+    if !cx.node.cancel_delayed(queue.id, id).await? {
         return Err(not_pending());
     }
     let by = cx.actor.as_str();
@@ -135,12 +142,12 @@ async fn cancel(cx: RequestContext) -> ApiResult {
 }
 
 /// Checks `right` on the exchange in the path, and looks up its delay queue.
-async fn find_delay_queue(cx: &RequestContext, right: Right) -> ApiResult<QueueId> {
+async fn find_delay_queue(cx: &RequestContext, right: Right) -> ApiResult<&Queue> {
     let [vhost, name] = cx.params();
     let access = cx.user.access(&cx.state, vhost).await?;
     cx.user.authorize(&access, |access| access.check_exchange(right, name)).await?;
     exchanges::find(cx, vhost, name)?;
-    cx.state.delay_queue(vhost, name).map(|queue| queue.id).ok_or_else(|| {
+    cx.state.delay_queue(vhost, name).map(AsRef::as_ref).ok_or_else(|| {
         ApiError::bad_request(format!(
             "exchange '{name}' in vhost '{vhost}' is not of type x-delayed-message"
         ))

@@ -19,6 +19,7 @@ use utoipa::ToSchema;
 use super::access::Access;
 use super::context::RequestContext;
 use super::history::HistoryWriter;
+use super::loss::Removal;
 use super::router::{Route, handler};
 use crate::history::readings::Object;
 use crate::http::error::{ApiError, ApiResult};
@@ -31,7 +32,7 @@ pub(super) fn routes() -> Vec<Route> {
         Route::new(Access::Management, handler!(list)).alias("/exchanges/{vhost}"),
         Route::new(Access::Management, handler!(get)),
         Route::new(Access::VhostPermission, handler!(put)),
-        Route::new(Access::VhostPermission, handler!(delete)),
+        Route::new(Access::VhostPermission, handler!(delete)).removes(Removal::Exchange),
     ]
 }
 

@@ -12,6 +12,7 @@ use serde_json::json;
 
 use super::access::Access;
 use super::context::RequestContext;
+use super::loss;
 use super::router::{Route, handler};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
@@ -45,12 +46,16 @@ async fn list(cx: RequestContext) -> ApiResult {
 ///
 /// Needs read permission on the source and write permission on `amq.default`.
 #[utoipa::path(post, path = "/moves/{vhost}", request_body = NewMove,
-    responses((status = 201, body = MoveStatus)))]
+    params(("shown" = Option<String>, Query, description = "The `token` of the message listing.")),
+    responses((status = 201, body = MoveStatus), (status = 412)))]
 async fn start(cx: RequestContext) -> ApiResult {
     let [vhost] = cx.params();
     let NewMove { source, destination, replay, ids, limit } = cx.decode()?;
     if destination.is_some() == replay {
         return Err(ApiError::bad_request("give either a destination or \"replay\": true"));
+    }
+    if let Some(queue) = cx.state.queue(vhost, &source) {
+        loss::check_listing(&cx, queue).await?;
     }
     let request = MoveRequest {
         vhost: vhost.to_owned(),

@@ -4,6 +4,7 @@
 //! path parameters and error responses are added in [`complete`].
 
 use admin_api::body::ErrorBody;
+use admin_api::body::loss::{Loss, QueueLoss};
 use admin_api::version;
 use axum::extract::State;
 use serde_json::json;
@@ -47,6 +48,7 @@ pub(super) fn new_description(path_prefix: &str) -> OpenApi {
     let basic = SecurityScheme::Http(Http::new(HttpAuthScheme::Basic));
     let bearer = SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer));
     let components = Components::builder().schema_from::<ErrorBody>().schema_from::<PageCounts>();
+    let components = components.schema_from::<Loss>().schema_from::<QueueLoss>();
     let components = components.security_scheme("bearer", bearer);
     let mut info = Info::new("Leveret HTTP API", version::PRODUCT_VERSION);
     info.description = Some(INTRODUCTION.to_owned());

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use super::access::Access;
 use super::context::RequestContext;
+use super::loss::Removal;
 use super::router::{Route, handler};
 use super::{limits, policies, shovels};
 use crate::http::error::{ApiError, ApiResult};
@@ -21,8 +22,12 @@ pub(super) fn routes() -> Vec<Route> {
             .alias("/parameters/{component}")
             .alias("/parameters/{component}/{vhost}"),
         Route::new(Access::VhostPolicymaker, handler!(get)),
-        Route::new(Access::VhostPolicymaker, handler!(put)).changes_policies(),
-        Route::new(Access::VhostPolicymaker, handler!(delete)).changes_policies(),
+        Route::new(Access::VhostPolicymaker, handler!(put))
+            .changes_policies()
+            .removes(Removal::SetOperatorPolicy),
+        Route::new(Access::VhostPolicymaker, handler!(delete))
+            .changes_policies()
+            .removes(Removal::DeleteOperatorPolicy),
         Route::new(Access::Policymaker, handler!(list_global)),
         Route::new(Access::Policymaker, handler!(get_global)),
         Route::new(Access::Administrator, handler!(put_global)),

@@ -1,6 +1,6 @@
 //! `/policies` and `/operator-policies`.
 
-mod dry_run;
+pub(super) mod dry_run;
 
 use admin_api::body::definitions::PolicySettings;
 use admin_api::response;
@@ -9,6 +9,7 @@ use metadata::objects::policy::{ApplyTo, Policy};
 
 use super::access::Access;
 use super::context::RequestContext;
+use super::loss::Removal;
 use super::router::{Route, handler};
 use crate::http::body::{JsonObject, decode};
 use crate::http::error::{ApiError, ApiResult};
@@ -19,12 +20,20 @@ pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::Management, handler!(list_regular)).alias("/policies/{vhost}"),
         Route::new(Access::Management, handler!(get_regular)),
-        Route::new(Access::VhostPolicymaker, handler!(put_regular)).changes_policies(),
-        Route::new(Access::VhostPolicymaker, handler!(delete_regular)).changes_policies(),
+        Route::new(Access::VhostPolicymaker, handler!(put_regular))
+            .changes_policies()
+            .removes(Removal::SetPolicy),
+        Route::new(Access::VhostPolicymaker, handler!(delete_regular))
+            .changes_policies()
+            .removes(Removal::DeletePolicy),
         Route::new(Access::Management, handler!(list_operator)).alias("/operator-policies/{vhost}"),
         Route::new(Access::Management, handler!(get_operator)),
-        Route::new(Access::Administrator, handler!(put_operator)).changes_policies(),
-        Route::new(Access::Administrator, handler!(delete_operator)).changes_policies(),
+        Route::new(Access::Administrator, handler!(put_operator))
+            .changes_policies()
+            .removes(Removal::SetOperatorPolicy),
+        Route::new(Access::Administrator, handler!(delete_operator))
+            .changes_policies()
+            .removes(Removal::DeleteOperatorPolicy),
         Route::new(Access::VhostPolicymaker, handler!(regular in dry_run)),
         Route::new(Access::Administrator, handler!(operator in dry_run)),
     ]

@@ -19,6 +19,7 @@ use self::row::{Details, RowBuilder};
 use super::access::Access;
 use super::context::RequestContext;
 use super::history::HistoryWriter;
+use super::loss::Removal;
 use super::router::{Route, handler};
 use crate::history::readings::Object;
 use crate::http::error::{ApiError, ApiResult};
@@ -37,8 +38,8 @@ pub(super) fn routes() -> Vec<Route> {
             .alias("/users/{user}/queues"),
         Route::new(Access::Management, handler!(get)),
         Route::new(Access::VhostPermission, handler!(put)),
-        Route::new(Access::VhostPermission, handler!(delete)),
-        Route::new(Access::VhostPermission, handler!(purge)),
+        Route::new(Access::VhostPermission, handler!(delete)).removes(Removal::Queue),
+        Route::new(Access::VhostPermission, handler!(purge)).removes(Removal::Purge),
         Route::new(Access::VhostPermission, handler!(pause)).changes_policies(),
         Route::new(Access::VhostPermission, handler!(resume)).changes_policies(),
         Route::new(Access::VhostPermission, handler!(run_action)),
@@ -173,7 +174,7 @@ async fn delete(cx: RequestContext) -> ApiResult {
     Ok(ApiResponse::NoContent)
 }
 
-/// Purges the ready messages of a queue. Streams cannot be purged.
+/// Removes all messages of a queue except unacknowledged ones. Streams cannot be purged.
 #[utoipa::path(delete, path = "/queues/{vhost}/{name}/contents", responses((status = 204)))]
 async fn purge(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();

@@ -19,6 +19,7 @@ use utoipa_axum::router::UtoipaMethodRouter;
 
 use super::access::Access;
 use super::context::{Api, guard};
+use super::loss::{self, Removal};
 use super::openapi;
 use super::problems::AssessmentCache;
 use crate::config::ManagementConfig;
@@ -64,6 +65,7 @@ pub(super) struct RouteOptions {
     pub(super) body: BodyKind,
     pub(super) is_probe: bool,
     pub(super) changes_policies: bool,
+    pub(super) removal: Option<Removal>,
 }
 
 /// Selects the size limits and the accepted formats of a request body.
@@ -83,6 +85,7 @@ impl Route {
             body: BodyKind::Object,
             is_probe: false,
             changes_policies: false,
+            removal: None,
         };
         Self { handler, aliases: Vec::new(), options, is_documented: true }
     }
@@ -105,6 +108,14 @@ impl Route {
     /// Adds the header [`NODES_BEHIND`](admin_api::NODES_BEHIND) to a successful response.
     pub(super) fn changes_policies(self) -> Self {
         Self { options: RouteOptions { changes_policies: true, ..self.options }, ..self }
+    }
+
+    /// Serves a preview below [`loss::PREFIX`] for the paths so far, and checks `shown`.
+    pub(super) fn removes(mut self, removal: Removal) -> Self {
+        let paths = self.aliases.iter().chain([&self.handler.path]);
+        let previews: Vec<_> = paths.map(|path| format!("{}{path}", loss::PREFIX)).collect();
+        self.aliases.extend(previews);
+        Self { options: RouteOptions { removal: Some(removal), ..self.options }, ..self }
     }
 
     /// Omits a route that always fails from the API description.

@@ -17,6 +17,7 @@ use model::counters::{ByteCounters, MessageCounters};
 use super::access::Access;
 use super::context::RequestContext;
 use super::history::HistoryWriter;
+use super::loss::Removal;
 use super::router::{Route, handler};
 use crate::history::readings::Object;
 use crate::http::body::{JsonObject, decode};
@@ -31,7 +32,7 @@ pub(super) fn routes() -> Vec<Route> {
         Route::new(Access::Management, handler!(list)),
         Route::new(Access::Administrator, handler!(get)),
         Route::new(Access::Administrator, handler!(put)),
-        Route::new(Access::Administrator, handler!(delete)),
+        Route::new(Access::Administrator, handler!(delete)).removes(Removal::Vhost),
         Route::new(Access::Administrator, handler!(protect)),
         Route::new(Access::Administrator, handler!(unprotect)),
         Route::new(Access::Administrator, handler!(start)),

@@ -20,6 +20,7 @@ mod groups;
 mod history;
 mod input_limits;
 mod lists;
+mod loss;
 mod messages;
 mod metrics;
 mod moves;

@@ -647,6 +647,13 @@ export interface LoginForm {
   username: string;
 }
 
+export interface Loss {
+  messages: number;
+  queue_count: number;
+  queues: Array<QueueLoss>;
+  token: string;
+}
+
 export interface MemberLag {
   lag: number;
   lagging: boolean;
@@ -947,6 +954,7 @@ export interface PendingMessage {
 export interface PendingMessagePage {
   items: Array<PendingMessage>;
   next?: string | null;
+  token: string;
 }
 
 export interface Permission {
@@ -1181,6 +1189,13 @@ export interface QueueDefinition {
   vhost?: string;
 }
 
+export interface QueueLoss {
+  may_lose_more: boolean;
+  messages: number;
+  name: string;
+  vhost: string;
+}
+
 export interface QueueReference {
   name: string;
   vhost: string;
@@ -1237,6 +1252,7 @@ export interface QueuedMessagePage {
   items: Array<QueuedMessage>;
   next?: string | null;
   scanned: number;
+  token: string;
 }
 
 export type QueuedState = "ready" | "unacknowledged" | "delayed" | "dead_letter";

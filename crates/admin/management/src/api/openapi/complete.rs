@@ -4,6 +4,8 @@
 use axum::http::StatusCode;
 use serde_json::{Map, Value, json};
 
+use crate::api::loss::PREFIX as LOSS;
+
 const SCHEMAS: &str = "#/components/schemas/";
 const JSON: &str = "application/json";
 
@@ -54,8 +56,13 @@ const PATH_PARAMETERS: &[(&str, &str, &str)] = &[
 
 /// Completes a serialized `OpenAPI` document.
 pub(super) fn complete(description: &mut Value) {
+    let paths = description["paths"].clone();
     for (path, item) in fields_mut(&mut description["paths"]) {
+        let (is_preview, path) = (path.starts_with(LOSS), path.trim_start_matches(LOSS));
         for (method, operation) in fields_mut(item) {
+            if paths[format!("{LOSS}{path}")][method].is_object() {
+                add_loss(operation, is_preview);
+            }
             add_path_parameters(operation, path);
             add_errors(operation, method, path);
             add_page(operation);
@@ -82,6 +89,25 @@ fn elements(value: &Value) -> impl Iterator<Item = &Value> {
 
 fn reference(name: &str) -> Value {
     json!({"$ref": format!("{SCHEMAS}{name}")})
+}
+
+/// Describes the guard of an operation that removes messages, or turns it into its preview.
+fn add_loss(operation: &mut Value, is_preview: bool) {
+    let added = [
+        ("shown", "string", "A `token`. Fails with 412 if other messages would be removed."),
+        ("allow-more", "boolean", "With `shown`, tolerates messages that have arrived since."),
+    ];
+    let added = added.map(|(name, kind, description)| {
+        json!({"name": name, "in": "query", "schema": {"type": kind}, "description": description})
+    });
+    operation["parameters"] = elements(&operation["parameters"]).cloned().chain(added).collect();
+    if is_preview {
+        operation["summary"] = json!("Counts the messages that a request would remove.");
+        operation["description"] = json!("Takes the request without `/loss`, and changes nothing.");
+        let body = json!({"content": {JSON: {"schema": reference("Loss")}}});
+        operation["responses"] = json!({"200": body, "415": {}});
+    }
+    operation["responses"]["412"] = json!({});
 }
 
 fn add_path_parameters(operation: &mut Value, path: &str) {

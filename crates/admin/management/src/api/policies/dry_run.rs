@@ -155,7 +155,7 @@ async fn dry_run(cx: &RequestContext, is_operator: bool) -> ApiResult {
 
 /// Returns [`PolicyEffect::dropped`] and [`PolicyEffect::may_lose_more`]. `stats` is `None` for an
 /// unavailable queue.
-fn loss(
+pub(in crate::api) fn loss(
     old: &QueueSettings,
     new: &QueueSettings,
     stats: Option<&QueueStats>,
