@@ -51,7 +51,7 @@ test("declare a delayed exchange, then list, cancel and purge its messages", asy
   await expect(rows).toHaveCount(50);
 
   await ui.click("Purge");
-  await expect(ui.dialog).toContainText(/reminders will permanently lose \d+ pending messages/);
+  await expect(ui.dialog).toContainText("50 messages will be permanently removed");
   await ui.submit("Purge");
   await expect(ui.main).toContainText("No pending messages");
   await link("Overview").click();

@@ -1,11 +1,12 @@
 import { useState } from "preact/hooks";
 import { download, request, send } from "../api/client";
-import type { ImportDryRun, ImportProgress } from "../api/types";
-import { path, useParam } from "../lib/router";
+import type { ImportDryRun, ImportProgress, Loss } from "../api/types";
+import { path, useParam, withQuery } from "../lib/router";
 import { Store } from "../lib/store";
 import { ImportPreview } from "../parts/ImportPreview";
+import { countLoss, LossByQueue, LossNotice, RemovalDialog } from "../parts/loss";
 import { useNames } from "../parts/selects";
-import { Action, FormDialog } from "../ui/dialog";
+import { Action } from "../ui/dialog";
 import { Input, Select } from "../ui/fields";
 import { Form, type Values } from "../ui/Form";
 import { Page, Section } from "../ui/layout";
@@ -27,13 +28,15 @@ interface Preview {
   /** A copy, so that the import sends what was previewed even if the file changes. */
   body: Blob;
   dryRun: ImportDryRun;
+  loss: Loss;
 }
 
 async function previewFile(values: Values): Promise<Preview> {
   const [url, file] = [definitionsPath(values), values.get("file") as File];
   const body = new Blob([await file.arrayBuffer()]);
   const dryRun = await send<ImportDryRun>("POST", `dry-run/${url}`, body);
-  return { url, fileName: file.name, vhost: values.text("vhost"), body, dryRun };
+  const loss = await countLoss("POST", url, body);
+  return { url, fileName: file.name, vhost: values.text("vhost"), body, dryRun, loss };
 }
 
 function reveal(element: HTMLElement | null) {
@@ -61,9 +64,13 @@ async function followImport(response: Response) {
   }
 }
 
-async function importFile({ url, body }: Preview) {
+async function importFile(url: string, body: Blob) {
   const headers = { "Content-Type": "application/json" };
-  const response = await request(`${url}?progress=true`, { method: "POST", headers, body });
+  const response = await request(withQuery(url, { progress: true }), {
+    method: "POST",
+    headers,
+    body,
+  });
   const last = await followImport(response).finally(() => progress.set(undefined));
   if (!last?.skipped) {
     const reason = last?.error?.reason ?? "the connection was lost";
@@ -80,11 +87,15 @@ function Progress() {
 
 function Import({ preview, onDone }: { preview: Preview; onDone: () => void }) {
   const dialog = (
-    <FormDialog
+    <RemovalDialog
       title="Import these definitions?"
       submit="Import"
       done="Definitions imported"
-      onSubmit={() => importFile(preview).then(onDone)}
+      method="POST"
+      url={preview.url}
+      body={preview.body}
+      scope="limits"
+      onSubmit={(url) => importFile(url, preview.body).then(onDone)}
     >
       <p>
         <strong>
@@ -95,7 +106,7 @@ function Import({ preview, onDone }: { preview: Preview; onDone: () => void }) {
         continue.
       </p>
       <Progress />
-    </FormDialog>
+    </RemovalDialog>
   );
   return (
     <Section
@@ -105,6 +116,8 @@ function Import({ preview, onDone }: { preview: Preview; onDone: () => void }) {
       }
     >
       <div class="section" ref={reveal}>
+        {preview.loss.queue_count > 0 && <LossNotice loss={preview.loss} byLimit />}
+        <LossByQueue loss={preview.loss} />
         <ImportPreview dryRun={preview.dryRun} />
       </div>
     </Section>
@@ -143,7 +156,8 @@ export function Definitions() {
           <Form submit="Preview import" onSubmit={(values) => previewFile(values).then(setPreview)}>
             <p>
               Users, permissions and policies in the file replace those of the same name, including
-              their passwords. Nothing else is removed. The preview changes nothing.
+              their passwords. No other object is removed, but a policy can drop messages. The
+              preview changes nothing.
             </p>
             {scope("Import into")}
             <Input

@@ -9,7 +9,7 @@ import { ExchangeBalance } from "../parts/balances";
 import { BindingDiagram } from "../parts/BindingDiagram";
 import { AddBinding, BINDING_COLUMNS } from "../parts/bindings";
 import { Activity, counter, History, useHistory } from "../parts/charts";
-import { DELAYED_TYPE, DelayedCounts, DelayedLoss, PendingMessages } from "../parts/delayed";
+import { DELAYED_TYPE, DelayedCounts, PendingMessages } from "../parts/delayed";
 import { DiscardStatus, SourceDiscards } from "../parts/discards";
 import {
   DEFAULT_EXCHANGE,
@@ -21,12 +21,13 @@ import {
 } from "../parts/links";
 import { ObjectProblems } from "../parts/Problems";
 import { Live } from "../parts/Live";
+import { ConfirmRemoval } from "../parts/loss";
 import { Publish } from "../parts/Publish";
 import { RouteForm, RouteResult } from "../parts/RouteTester";
 import { VhostSelect } from "../parts/selects";
 import { DELAYED_EXCHANGE_ARGUMENTS, EXCHANGE_ARGUMENTS } from "../parts/suggestions";
 import { numeric } from "../ui/DataTable";
-import { Action, Confirm, FormDialog } from "../ui/dialog";
+import { Action, FormDialog } from "../ui/dialog";
 import { Check, Input, Row, Select } from "../ui/fields";
 import type { Values } from "../ui/Form";
 import { Facts, Notice, Page, Section, Tabs } from "../ui/layout";
@@ -331,11 +332,12 @@ function Declare() {
 
 function Delete({ exchange }: { exchange: Exchange }) {
   return (
-    <Confirm
+    <ConfirmRemoval
       label="Delete"
       title="Delete this exchange?"
       done="Exchange deleted"
-      onSubmit={() => send("DELETE", exchangePath(exchange)).then(() => navigate("exchanges"))}
+      url={exchangePath(exchange)}
+      onSubmit={(url) => send("DELETE", url).then(() => navigate("exchanges"))}
     >
       <p>
         <strong>
@@ -345,10 +347,8 @@ function Delete({ exchange }: { exchange: Exchange }) {
         already in queues remain.
       </p>
       {exchange.type === DELAYED_TYPE && (
-        <p>
-          Its delay queue will be permanently deleted with <DelayedLoss exchange={exchange} />.
-        </p>
+        <p>Its delay queue will be permanently deleted with its pending and due messages.</p>
       )}
-    </Confirm>
+    </ConfirmRemoval>
   );
 }

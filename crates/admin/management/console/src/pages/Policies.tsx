@@ -3,11 +3,12 @@ import { can } from "../api/session";
 import type { Policy, PolicyDryRun } from "../api/types";
 import { path, useParam } from "../lib/router";
 import { useScope } from "../parts/links";
+import { asShown, ConfirmRemoval, countLoss } from "../parts/loss";
 import { PolicyPreview } from "../parts/PolicyPreview";
 import { VhostSelect } from "../parts/selects";
 import { OPERATOR_POLICY_KEYS, POLICY_KEYS } from "../parts/suggestions";
 import { numeric, rowActions } from "../ui/DataTable";
-import { Action, Confirm, FormDialog } from "../ui/dialog";
+import { Action, FormDialog } from "../ui/dialog";
 import { Input, Row, Select } from "../ui/fields";
 import type { Values } from "../ui/Form";
 import { Page, Tabs } from "../ui/layout";
@@ -106,15 +107,24 @@ function Edit({ kind, policy }: { kind: Kind; policy?: Policy }) {
     "apply-to": values.text("target"),
     definition: readTable(values, "definition"),
   });
-  const dryRun = (values: Values) =>
-    send<PolicyDryRun>("POST", `dry-run/${locate(values)}`, read(values));
+  const dryRun = async (values: Values) => {
+    const [effects, loss] = await Promise.all([
+      send<PolicyDryRun>("POST", `dry-run/${locate(values)}`, read(values)),
+      countLoss("PUT", locate(values), read(values)),
+    ]);
+    return { ...effects, loss };
+  };
   const save = async (values: Values) => {
-    // The preview on screen may be older than the form.
-    if (!values.has("accept") && (await dryRun(values)).queues_losing_messages > 0)
-      throw new Error(
-        "Queues would lose messages. Check the preview, and accept the loss to save.",
-      );
-    await send("PUT", locate(values), read(values));
+    if (!values.has("accept")) {
+      // The preview on screen may be older than the form.
+      const loss = await countLoss("PUT", locate(values), read(values));
+      if (loss.queue_count > 0)
+        throw new Error(
+          "Queues would lose messages. Check the preview, and accept the loss to save.",
+        );
+      values.set("shown", loss.token);
+    }
+    await send("PUT", asShown(locate(values), values), read(values));
   };
   const targets = new Set([...kind.targets, policy?.["apply-to"] ?? "queues"]);
   return (
@@ -165,21 +175,23 @@ function Edit({ kind, policy }: { kind: Kind; policy?: Policy }) {
 
 function Delete({ kind, policy }: { kind: Kind; policy: Policy }) {
   return (
-    <Confirm
+    <ConfirmRemoval
       inRow
       label="Delete"
       title={`Delete this ${kind.noun}?`}
       done="Policy deleted"
-      onSubmit={() => send("DELETE", path`${kind.id}/${policy.vhost}/${policy.name}`)}
+      url={path`${kind.id}/${policy.vhost}/${policy.name}`}
+      scope="limits"
     >
       <p>
         The objects that{" "}
         <strong>
           <Name of={policy.name} />
         </strong>{" "}
-        applies to will lose these settings, and the next matching policy will apply:
+        applies to will get the next matching policy, if there is one. These settings will be
+        deleted:
       </p>
       <Pairs of={policy.definition} />
-    </Confirm>
+    </ConfirmRemoval>
   );
 }

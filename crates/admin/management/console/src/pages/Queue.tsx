@@ -13,6 +13,7 @@ import { GetMessages } from "../parts/GetMessages";
 import { Groups } from "../parts/Groups";
 import { ExchangeLink, isRetainedStore, NodeLink, queuePath, VhostLink } from "../parts/links";
 import { Live } from "../parts/Live";
+import { ConfirmRemoval } from "../parts/loss";
 import { Members } from "../parts/Members";
 import { Messages } from "../parts/Messages";
 import { StartedMoves } from "../parts/moves";
@@ -22,7 +23,7 @@ import { QueueState, QueueStateNotice } from "../parts/QueueState";
 import { DeliverySettings, WaitNotice } from "../parts/scheduling";
 import { Retention, StreamCounts, TrackedOffsets } from "../parts/streams";
 import { Unacknowledged } from "../parts/Unacknowledged";
-import { Action, Confirm, FormDialog } from "../ui/dialog";
+import { Action, FormDialog } from "../ui/dialog";
 import { Check } from "../ui/fields";
 import type { Values } from "../ui/Form";
 import { Facts, Notice, Page, Section, Stats, Tabs, type Tab } from "../ui/layout";
@@ -237,44 +238,45 @@ function Pause({ queue }: { queue: Queue }) {
 
 function Purge({ queue }: { queue: Queue }) {
   return (
-    <Confirm
+    <ConfirmRemoval
       label="Purge"
       title="Purge this queue?"
       done="Queue purged"
-      onSubmit={() => send("DELETE", `${queuePath(queue)}/contents`)}
+      url={`${queuePath(queue)}/contents`}
     >
       <p>
         <strong>
           <Name of={queue.name} />
         </strong>{" "}
-        will permanently lose <strong>{amount(queue.messages_ready, "ready message")}</strong> and
-        any that arrive until you confirm. They are not dead-lettered. Unacknowledged messages
-        remain.
+        will lose its ready messages, those that wait for a retry, and dead letters that it has not
+        forwarded yet. They are not dead-lettered. Unacknowledged messages remain.
       </p>
-    </Confirm>
+    </ConfirmRemoval>
   );
 }
 
 function Delete({ queue }: { queue: Queue }) {
-  const remove = async (values: Values) => {
+  const remove = async (url: string, values: Values) => {
     await send(
       "DELETE",
-      withQuery(queuePath(queue), {
-        "if-empty": values.has("empty"),
-        "if-unused": values.has("unused"),
-      }),
+      withQuery(url, { "if-empty": values.has("empty"), "if-unused": values.has("unused") }),
     );
     navigate("queues");
   };
   return (
-    <Confirm label="Delete" title="Delete this queue?" done="Queue deleted" onSubmit={remove}>
+    <ConfirmRemoval
+      label="Delete"
+      title="Delete this queue?"
+      done="Queue deleted"
+      url={queuePath(queue)}
+      onSubmit={remove}
+    >
       <p>
         <strong>
           <Name of={queue.name} />
         </strong>{" "}
         will be permanently deleted with its bindings
-        {queue.type === "stream" && ", its tracked offsets"} and{" "}
-        <strong>{amount(queue.messages, "message")}</strong>. This cancels{" "}
+        {queue.type === "stream" && ", its tracked offsets"} and its messages. This cancels{" "}
         {amount(queue.consumers, "consumer")}.
       </p>
       {queue.type === "classic" && (
@@ -283,6 +285,6 @@ function Delete({ queue }: { queue: Queue }) {
           <Check label="Only if it has no consumers" name="unused" />
         </div>
       )}
-    </Confirm>
+    </ConfirmRemoval>
   );
 }

@@ -36,6 +36,8 @@ const FIELDS = [
   "consumers",
   "messages_ready",
   "messages_unacknowledged",
+  "messages_delayed",
+  "messages_dlx",
   PUBLISH_RATE,
   DELIVER_RATE,
 ];
@@ -84,7 +86,7 @@ function QueueList() {
         },
         { title: "State", sort: "state", cell: (queue) => <QueueState queue={queue} /> },
         { title: "Node", sort: "node", cell: (queue) => <NodeLink name={queue.node} /> },
-        numeric("Ready", (queue) => count(queue.messages_ready), "messages_ready"),
+        numeric("Ready", (queue) => <Waiting queue={queue} />, "messages_ready"),
         numeric(
           "Unacked",
           (queue) => count(queue.messages_unacknowledged),
@@ -103,6 +105,22 @@ function QueueList() {
         ),
       ]}
     />
+  );
+}
+
+/** A queue without ready messages need not be empty. */
+function Waiting({ queue }: { queue: Queue }) {
+  const { messages_ready, messages_delayed, messages_dlx, delayed_exchange } = queue;
+  return (
+    <>
+      {count(messages_ready)}
+      {!!messages_delayed && <small>+{count(messages_delayed)} delayed</small>}
+      {!!messages_dlx && (
+        <small>
+          +{count(messages_dlx)} {delayed_exchange ? "due" : "dead-lettered"}
+        </small>
+      )}
+    </>
   );
 }
 

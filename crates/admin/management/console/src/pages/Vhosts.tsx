@@ -1,13 +1,14 @@
 import { exists, send } from "../api/client";
 import { can } from "../api/session";
 import type { Vhost } from "../api/types";
-import { count, plural, rate } from "../lib/format";
+import { count, rate } from "../lib/format";
 import { navigate, path } from "../lib/router";
 import { Activity, DepthChart, RateChart, useHistory } from "../parts/charts";
 import { VhostLink } from "../parts/links";
+import { ConfirmRemoval } from "../parts/loss";
 import { Permissions } from "../parts/Permissions";
 import { numeric } from "../ui/DataTable";
-import { Action, Confirm, FormDialog } from "../ui/dialog";
+import { Action, FormDialog } from "../ui/dialog";
 import { Check, Input, Select } from "../ui/fields";
 import type { Values } from "../ui/Form";
 import { Page } from "../ui/layout";
@@ -143,29 +144,28 @@ function Edit({ vhost }: { vhost?: Vhost }) {
 }
 
 function Delete({ vhost }: { vhost: Vhost }) {
-  const remove = async (values: Values) => {
+  const remove = async (url: string, values: Values) => {
     if (values.text("name") !== vhost.name) throw new Error("The name does not match.");
-    await send("DELETE", path`vhosts/${vhost.name}`);
+    await send("DELETE", url);
     navigate("vhosts", { vhost: "" });
   };
   return (
-    <Confirm
+    <ConfirmRemoval
       label="Delete"
       title="Delete this virtual host?"
       done="Virtual host deleted"
+      url={path`vhosts/${vhost.name}`}
+      scope="queues"
       onSubmit={remove}
     >
       <p>
         <strong>
           <Name of={vhost.name} />
         </strong>{" "}
-        will be permanently deleted with all its queues, exchanges, policies, permissions and{" "}
-        <strong>
-          {vhost.messages === undefined ? "messages" : plural(vhost.messages, "message")}
-        </strong>
-        . Its connections will be closed.
+        will be permanently deleted with all its queues, exchanges, policies, permissions and
+        messages. Its connections will be closed.
       </p>
       <Input label="Type its name to confirm" name="name" required />
-    </Confirm>
+    </ConfirmRemoval>
   );
 }

@@ -1,15 +1,15 @@
 import { useResource } from "../api/resource";
 import type { MessageGroup, Queue } from "../api/types";
-import { age, count, dateTime, duration, plural } from "../lib/format";
+import { age, count, dateTime, duration } from "../lib/format";
 import { path, setParams, useParam, withQuery } from "../lib/router";
 import { DataTable, numeric, rowActions } from "../ui/DataTable";
-import { Confirm } from "../ui/dialog";
 import { Input, Row, Select } from "../ui/fields";
 import { Values } from "../ui/Form";
-import { Loaded } from "../ui/Loaded";
+import { AsOf, Loaded } from "../ui/Loaded";
 import { Badges, Name } from "../ui/text";
-import { deleteMessages } from "./deletion";
+import { deleteMessages, deletionPath } from "./deletion";
 import { queuePath } from "./links";
+import { ConfirmRemoval } from "./loss";
 import { HOLDERS } from "./Unacknowledged";
 
 /** Lists message groups. It is not polled, because the broker reads a message for each key. */
@@ -87,6 +87,7 @@ export function Groups({ queue }: { queue: Queue }) {
           />
         )}
       </Loaded>
+      {groups.data && <AsOf from={groups} />}
     </>
   );
 }
@@ -107,19 +108,21 @@ function Key({ group }: { group: MessageGroup }) {
 }
 
 function Purge({ queue, group }: { queue: Queue; group: MessageGroup }) {
-  const waiting = group.messages_ready + group.messages_delayed;
+  const body = { group_id: group.id };
   return (
-    <Confirm
+    <ConfirmRemoval
       inRow
       label="Purge"
       title="Purge this group?"
-      onSubmit={() => deleteMessages(queue, { group_id: group.id })}
+      method="POST"
+      url={deletionPath(queue)}
+      body={body}
+      onSubmit={(url) => deleteMessages(url, body)}
     >
       <p>
-        The group <Key group={group} /> will permanently lose{" "}
-        <strong>{plural(waiting, "ready or delayed message")}</strong> and any that arrive until you
-        confirm. They are not dead-lettered. Unacknowledged messages remain.
+        The group <Key group={group} /> will lose the messages that are ready or wait for a retry.
+        They are not dead-lettered. Unacknowledged messages and later arrivals remain.
       </p>
-    </Confirm>
+    </ConfirmRemoval>
   );
 }

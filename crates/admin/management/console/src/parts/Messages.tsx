@@ -8,9 +8,9 @@ import { DataTable, Disclosure, numeric } from "../ui/DataTable";
 import { Input, Row, Select } from "../ui/fields";
 import { Values } from "../ui/Form";
 import { Notice } from "../ui/layout";
-import { Loaded } from "../ui/Loaded";
+import { AsOf, Loaded } from "../ui/Loaded";
 import { Badges, Name } from "../ui/text";
-import { DeleteSelected } from "./deletion";
+import { DeleteSelected, type Selection } from "./deletion";
 import { isRetainedStore, queuePath } from "./links";
 import { deathsOf, MessageView } from "./MessageView";
 import { StartMove } from "./moves";
@@ -66,10 +66,16 @@ export function Messages({ queue }: { queue: Queue }) {
     },
   );
   const [open, setOpen] = useState<string>();
-  const [selected, setSelected] = useState<string[]>([]);
+  const [selection, setSelection] = useState<Selection>({ ids: [] });
+  const token = scan.data?.token;
+  // Under another token, the same IDs belong to other messages.
+  const selected = selection.token === token ? selection.ids : [];
   const select = (ids: string[], checked: boolean) =>
-    setSelected([...selected.filter((id) => !ids.includes(id)), ...(checked ? ids : [])]);
-  const clear = () => setSelected([]);
+    setSelection({
+      ids: [...selected.filter((id) => !ids.includes(id)), ...(checked ? ids : [])],
+      token,
+    });
+  const clear = () => setSelection({ ids: [] });
 
   const page = ({ items, scanned, next }: QueuedMessagePage) => {
     const selectable = items.filter(isSelectable).map(({ id }) => id);
@@ -94,10 +100,10 @@ export function Messages({ queue }: { queue: Queue }) {
               )}
             </div>
             <div class="actions">
-              <StartMove queue={queue} ids={selected} onStart={clear} />
-              <StartMove queue={queue} ids={selected} onStart={clear} replay />
+              <StartMove queue={queue} ids={selected} token={token} onStart={clear} />
+              <StartMove queue={queue} ids={selected} token={token} onStart={clear} replay />
               {selected.length > 0 && (
-                <DeleteSelected queue={queue} ids={selected} onDone={clear} />
+                <DeleteSelected queue={queue} ids={selected} token={token} onDone={clear} />
               )}
             </div>
           </div>
@@ -167,6 +173,7 @@ export function Messages({ queue }: { queue: Queue }) {
             : `${plural(items.length, "message")} in order of arrival. Browsing does not change them.`}
           {isSearch && !next && " Reached the end of the queue."}
         </CursorPager>
+        <AsOf from={scan} />
       </div>
     );
   };

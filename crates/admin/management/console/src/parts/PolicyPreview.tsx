@@ -1,20 +1,23 @@
 import { useEffect, useRef, useState } from "preact/hooks";
-import type { PolicyDryRun, PolicyEffect } from "../api/types";
+import type { Loss, PolicyDryRun, PolicyEffect } from "../api/types";
 import { count, plural, visible } from "../lib/format";
 import { DataTable, numeric } from "../ui/DataTable";
 import { Check } from "../ui/fields";
 import { Values } from "../ui/Form";
 import { Notice } from "../ui/layout";
 import { Badges, Name, Status } from "../ui/text";
+import { LossFields, LossNotice } from "./loss";
+
+type Preview = PolicyDryRun & { loss: Loss };
 
 const TYPING_DELAY_MS = 400;
 
 const isSubmit = (event?: Event) => (event?.target as HTMLButtonElement)?.type === "submit";
 
 /** Shows the dry run of the enclosing form whenever that is complete and changes. */
-export function PolicyPreview({ dryRun }: { dryRun: (values: Values) => Promise<PolicyDryRun> }) {
+export function PolicyPreview({ dryRun }: { dryRun: (values: Values) => Promise<Preview> }) {
   const element = useRef<HTMLDivElement>(null);
-  const [result, setResult] = useState<PolicyDryRun | Error>();
+  const [result, setResult] = useState<Preview | Error>();
   useEffect(() => {
     const form = element.current!.closest("form")!;
     let timer: number | undefined;
@@ -48,29 +51,21 @@ export function PolicyPreview({ dryRun }: { dryRun: (values: Values) => Promise<
   );
 }
 
-function Effects({
-  applies,
-  queues_losing_messages,
-  dropped,
-  count: total,
-  objects,
-}: PolicyDryRun) {
+function Effects({ applies, queues_losing_messages, count: total, objects, loss }: Preview) {
   return (
     <>
-      <Notice tone={queues_losing_messages > 0 ? "bad" : applies === 0 ? "warn" : "idle"}>
+      <Notice tone={applies === 0 ? "warn" : "idle"}>
         {applies === 0
           ? "It would apply to no existing queue or exchange."
-          : `It would apply to ${plural(applies, "object")}.`}{" "}
-        {dropped > 0 && (
-          <strong>
-            About {plural(dropped, "message")} would be dropped or dead-lettered at once.
-          </strong>
-        )}
-        {dropped === 0 && queues_losing_messages > 0 && (
-          <strong>{plural(queues_losing_messages, "queue")} may lose messages.</strong>
-        )}
+          : `It would apply to ${plural(applies, "object")}.`}
       </Notice>
-      {queues_losing_messages > 0 && <Check label="Accept the loss of messages" name="accept" />}
+      {loss.queue_count > 0 && (
+        <>
+          <LossNotice loss={loss} byLimit />
+          <Check label="Accept the loss of messages" name="accept" />
+          <LossFields loss={loss} offersMore />
+        </>
+      )}
       {total > 0 && (
         <DataTable<PolicyEffect>
           label="affected objects"

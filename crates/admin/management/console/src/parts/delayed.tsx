@@ -1,15 +1,16 @@
 import { send } from "../api/client";
 import { useResource } from "../api/resource";
 import type { Exchange, PendingMessage, PendingMessagePage } from "../api/types";
-import { amount, bytes, count, dateTime, duration, plural } from "../lib/format";
+import { bytes, count, dateTime, duration, plural } from "../lib/format";
 import { withQuery } from "../lib/router";
 import { CursorPager, useCursor } from "../ui/cursor";
 import { DataTable, numeric, rowActions } from "../ui/DataTable";
 import { Confirm } from "../ui/dialog";
 import { Section, Stats } from "../ui/layout";
-import { Loaded } from "../ui/Loaded";
+import { AsOf, Loaded } from "../ui/Loaded";
 import { Name } from "../ui/text";
 import { exchangePath } from "./links";
+import { ConfirmRemoval } from "./loss";
 
 export const DELAYED_TYPE = "x-delayed-message";
 
@@ -29,7 +30,7 @@ export function PendingMessages({ exchange }: { exchange: Exchange }) {
   return (
     <Section title="Pending messages" actions={<Purge exchange={exchange} />}>
       <Loaded from={page}>
-        {({ items, next }) => (
+        {({ items, next, token }) => (
           <div class="listing">
             <DataTable<PendingMessage>
               label="pending messages"
@@ -47,13 +48,13 @@ export function PendingMessages({ exchange }: { exchange: Exchange }) {
                 { title: "Message ID", cell: (row) => <Name of={row.message_id} /> },
                 { title: "Delay ID", cell: (row) => <Name of={row.delay_id} /> },
                 numeric("Size", (row) => bytes(row.payload_bytes)),
-                rowActions((row) => <Cancel exchange={exchange} message={row} />),
+                rowActions((row) => <Cancel exchange={exchange} message={row} token={token} />),
               ]}
             />
             <CursorPager paging={paging} next={next} pending={page.pending}>
-              {items.length > 0 &&
-                `${plural(items.length, "message")} in order of due time, as of ${dateTime(page.loadedAt)}.`}
+              {items.length > 0 && `${plural(items.length, "message")} in order of due time.`}
             </CursorPager>
+            <AsOf from={page} />
           </div>
         )}
       </Loaded>
@@ -61,14 +62,17 @@ export function PendingMessages({ exchange }: { exchange: Exchange }) {
   );
 }
 
-function Cancel({ exchange, message }: { exchange: Exchange; message: PendingMessage }) {
+function Cancel(props: { exchange: Exchange; message: PendingMessage; token: string }) {
+  const { exchange, message, token } = props;
   return (
     <Confirm
       inRow
       label="Cancel message"
       title="Cancel this message?"
       done="Message cancelled"
-      onSubmit={() => send("DELETE", `${delayedPath(exchange)}/${message.id}`)}
+      onSubmit={() =>
+        send("DELETE", withQuery(`${delayedPath(exchange)}/${message.id}`, { shown: token }))
+      }
     >
       <p>
         <strong>Message {message.id}</strong>, due on {dateTime(message.due)}, will be permanently
@@ -80,29 +84,19 @@ function Cancel({ exchange, message }: { exchange: Exchange; message: PendingMes
 
 function Purge({ exchange }: { exchange: Exchange }) {
   return (
-    <Confirm
+    <ConfirmRemoval
       label="Purge"
       title="Purge the delayed messages?"
       done="Delayed messages purged"
-      onSubmit={() => send("DELETE", `${exchangePath(exchange)}/contents`)}
+      url={`${exchangePath(exchange)}/contents`}
     >
       <p>
         <strong>
           <Name of={exchange.name} />
         </strong>{" "}
-        will permanently lose <DelayedLoss exchange={exchange} />, and any that arrive until you
-        confirm. Messages that have reached their destination queues remain.
+        will lose its pending and due messages. Messages that have reached their destination queues
+        remain.
       </p>
-    </Confirm>
-  );
-}
-
-/** The messages that are lost if the exchange is purged or deleted. */
-export function DelayedLoss({ exchange }: { exchange: Exchange }) {
-  return (
-    <>
-      <strong>{amount(exchange.messages_delayed, "pending message")}</strong> and{" "}
-      <strong>{amount(exchange.messages_due, "due message")}</strong>
-    </>
+    </ConfirmRemoval>
   );
 }

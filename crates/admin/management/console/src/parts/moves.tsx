@@ -45,8 +45,12 @@ session.subscribe(() => started.set([]));
 const movePath = ({ vhost, id }: MoveStatus) => path`moves/${vhost}/${id}`;
 const dismiss = (entry: Started) => started.set(started.value.filter((other) => other !== entry));
 
-async function start(vhost: string, request: NewMove) {
-  const latest = await send<MoveStatus>("POST", path`moves/${vhost}`, request);
+async function start(vhost: string, request: NewMove, shown?: string) {
+  const latest = await send<MoveStatus>(
+    "POST",
+    withQuery(path`moves/${vhost}`, { shown }),
+    request,
+  );
   const unfinished = started.value.filter((entry) => entry.latest.finished_at === null);
   started.set([{ request, latest }, ...unfinished]);
 }
@@ -55,6 +59,8 @@ interface StartProps {
   queue: Queue;
   /** The selected messages. Without any, all ready messages are moved. */
   ids: string[];
+  /** The token of the listing in which `ids` are valid. */
+  token?: string;
   replay?: boolean;
   onStart: () => void;
 }
@@ -64,17 +70,21 @@ export function StartMove(props: StartProps) {
   return <Action label={label} dialog={<MoveDialog {...props} />} />;
 }
 
-function MoveDialog({ queue, ids, replay = false, onStart }: StartProps) {
+function MoveDialog({ queue, ids, token, replay = false, onStart }: StartProps) {
   const isAll = ids.length === 0;
   const verb = replay ? "Replay" : "Move";
   const submit = async (values: Values) => {
-    await start(queue.vhost, {
-      source: queue.name,
-      destination: replay ? undefined : values.text("destination"),
-      replay,
-      ids: isAll ? undefined : ids,
-      limit: Number(values.text("limit")) || undefined,
-    });
+    await start(
+      queue.vhost,
+      {
+        source: queue.name,
+        destination: replay ? undefined : values.text("destination"),
+        replay,
+        ids: isAll ? undefined : ids,
+        limit: Number(values.text("limit")) || undefined,
+      },
+      isAll ? undefined : token,
+    );
     onStart();
   };
   return (

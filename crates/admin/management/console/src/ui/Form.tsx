@@ -21,13 +21,14 @@ export interface FormProps {
   /** The label of the submit button. */
   submit: string;
   danger?: boolean;
+  disabled?: boolean;
   /** The form shows what this throws. */
   onSubmit: (values: Values) => Promise<unknown>;
   onCancel?: () => void;
   children?: ComponentChildren;
 }
 
-export function Form({ submit, danger, onSubmit, onCancel, children }: FormProps) {
+export function Form({ submit, danger, disabled, onSubmit, onCancel, children }: FormProps) {
   const [busy, setBusy] = useState(false);
   const [error, setError] = useState<string>();
   const run = async (form: HTMLFormElement) => {
@@ -56,7 +57,11 @@ export function Form({ submit, danger, onSubmit, onCancel, children }: FormProps
             Cancel
           </button>
         )}
-        <button class={danger ? "danger solid" : "primary"} aria-disabled={busy}>
+        <button
+          class={danger ? "danger solid" : "primary"}
+          disabled={disabled}
+          aria-disabled={busy}
+        >
           {submit}
         </button>
       </div>

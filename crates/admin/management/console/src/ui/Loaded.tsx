@@ -58,3 +58,13 @@ function Failure({ error }: { error: ApiError }) {
     </Notice>
   );
 }
+
+/** The age of data that is not polled. */
+export function AsOf({ from }: { from: Resource<unknown> }) {
+  return (
+    <div class="pager">
+      <span>As of {dateTime(from.loadedAt)}. This list does not refresh by itself.</span>
+      <button onClick={refreshAll}>Reload list</button>
+    </div>
+  );
+}

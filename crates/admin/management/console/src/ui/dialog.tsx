@@ -33,7 +33,7 @@ export function Action({
   );
 }
 
-interface Props extends Omit<FormProps, "onCancel"> {
+export interface DialogProps extends Omit<FormProps, "onCancel"> {
   title: string;
   /** The toast after success. */
   done?: string;
@@ -42,7 +42,7 @@ interface Props extends Omit<FormProps, "onCancel"> {
 }
 
 /** A modal form that makes a change and then reloads the page's data. */
-export function FormDialog({ title, done, onSubmit, ...form }: Props) {
+export function FormDialog({ title, done, onSubmit, ...form }: DialogProps) {
   const dialog = useRef<HTMLDialogElement>(null);
   const [outcome, setOutcome] = useState<ComponentChildren>();
   useLayoutEffect(() => dialog.current?.showModal(), []);
@@ -85,7 +85,7 @@ export function Confirm({
   label,
   inRow,
   ...dialog
-}: Omit<Props, "submit" | "danger"> & { label: string; inRow?: boolean }) {
+}: Omit<DialogProps, "submit" | "danger"> & { label: string; inRow?: boolean }) {
   return (
     <Action
       label={label}
