@@ -48,14 +48,14 @@ pub(crate) fn list_pages(
     paging: &Paging,
     columns: &str,
 ) -> Result<()> {
-    let (mut items, mut cursor) = (Vec::<Value>::new(), paging.cursor.clone());
+    let (mut items, mut cursor, mut token) = (Vec::<Value>::new(), paging.cursor.clone(), None);
     while items.len() < paging.limit {
         let mut query = query.to_vec();
         query.push(format!("count={}", paging.limit - items.len()));
         query.extend(cursor.iter().map(|cursor| format!("cursor={}", encode_segment(cursor))));
         let page: Page = cx.client.get(&format!("{path}?{}", query.join("&")))?;
         items.extend(page.items);
-        cursor = page.next;
+        (cursor, token) = (page.next, token.or(page.token));
         if cursor.is_none() {
             break;
         }
@@ -65,6 +65,10 @@ pub(crate) fn list_pages(
     }
     let columns = columns.split(' ').map(str::to_owned).collect();
     cx.print(&select_columns(&items, columns, HOLDER_ALIASES))?;
+    // Scripts read the lines of a plain table as messages.
+    if let Some(token) = token.filter(|_| cx.arguments.formatter == Formatter::PrettyTable) {
+        cx.print_info(&format!("To delete or cancel by these IDs, add --shown {token}"))?;
+    }
     match cursor {
         Some(cursor) => cx.print_info(&format!("More may follow; continue with --cursor {cursor}")),
         None => Ok(()),
@@ -95,6 +99,7 @@ pub(crate) fn list_groups(
 struct Page {
     items: Vec<Value>,
     next: Option<String>,
+    token: Option<String>,
 }
 
 /// Prints one row per binding that the message follows, then the resulting queues and near matches.

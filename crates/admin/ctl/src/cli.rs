@@ -149,6 +149,17 @@ impl Arguments {
     }
 }
 
+/// Options of the commands that can remove messages.
+#[derive(Debug, Args)]
+pub struct LossOptions {
+    /// Print what the command would do, and a token for `--shown`, without changing anything.
+    #[arg(long = "dry-run", alias = "dry_run")]
+    pub dry_run: bool,
+    /// Remove no other messages than those that `--dry-run` or a listing showed with this token.
+    #[arg(long, value_name = "TOKEN")]
+    pub shown: Option<String>,
+}
+
 /// Selects a node and authenticates to it.
 #[derive(Debug, Clone, Default, Args)]
 pub struct ConnectionOptions {

@@ -28,6 +28,7 @@ mod find;
 mod journals;
 mod lifecycle;
 mod list;
+mod loss;
 mod man;
 mod members;
 mod migrate;

@@ -1,9 +1,10 @@
 //! Commands for policies, runtime parameters and shovels.
 
 use admin_api::body::definitions::{Parameter, ParameterValue, PolicySettings};
-use serde_json::Value;
+use serde_json::{Value, json};
+use ureq::http::Method;
 
-use crate::cli::{PolicyCommand, PolicyDefinition};
+use crate::cli::{LossOptions, PolicyCommand, PolicyDefinition};
 use crate::client::path;
 use crate::exit::Result;
 use crate::list::{self, print_values};
@@ -23,8 +24,8 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &PolicyCommand) -> R
         PolicyCommand::SetOperatorPolicy { policy, apply_to } => {
             set_policy(cx, OPERATOR, policy, apply_to)
         }
-        PolicyCommand::ClearPolicy { name } => clear_policy(cx, REGULAR, name),
-        PolicyCommand::ClearOperatorPolicy { name } => clear_policy(cx, OPERATOR, name),
+        PolicyCommand::ClearPolicy { name, loss } => clear_policy(cx, REGULAR, name, loss),
+        PolicyCommand::ClearOperatorPolicy { name, loss } => clear_policy(cx, OPERATOR, name, loss),
         PolicyCommand::ListParameters => {
             cx.print_info(&format!("Listing runtime parameters for vhost \"{vhost}\" ..."))?;
             // The API can only filter by virtual host within one component, so filter here.
@@ -35,21 +36,22 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &PolicyCommand) -> R
             };
             cx.print(&Table::new(&["component", "name", "value"], items.map(row).collect()))
         }
-        PolicyCommand::SetParameter { component, name, value } => {
+        PolicyCommand::SetParameter { component, name, value, loss } => {
             // Unlike `rabbitmqctl`, omit the value: the URIs of a shovel can contain passwords.
-            cx.print_info(&format!(
+            let info = format!(
                 "Setting runtime parameter \"{name}\" for component \"{component}\" in vhost \
                  \"{vhost}\" ..."
-            ))?;
-            let body = ParameterValue { value: parse_json(value)? };
-            cx.client.put(path!("parameters/{}/{}/{}", component, vhost, name), &body)
+            );
+            let body = json!(ParameterValue { value: parse_json(value)? });
+            let path = path!("parameters/{}/{}/{}", component, vhost, name);
+            loss.send(cx, &info, (Method::PUT, path, Some(&body))).map(drop)
         }
-        PolicyCommand::ClearParameter { component, name } => {
-            cx.print_info(&format!(
+        PolicyCommand::ClearParameter { component, name, loss } => {
+            let info = format!(
                 "Clearing runtime parameter \"{name}\" for component \"{component}\" on vhost \
                  \"{vhost}\" ..."
-            ))?;
-            cx.client.delete(path!("parameters/{}/{}/{}", component, vhost, name))
+            );
+            loss.delete(cx, &info, path!("parameters/{}/{}/{}", component, vhost, name))
         }
         PolicyCommand::ShovelStatus => shovels::print_status(cx),
         PolicyCommand::RestartShovel { name } => {
@@ -88,10 +90,10 @@ fn list_policies(cx: &mut CommandContext<'_>, endpoint: &str) -> Result<()> {
 fn set_policy(
     cx: &mut CommandContext<'_>,
     endpoint: &str,
-    PolicyDefinition { name, pattern, definition, priority }: &PolicyDefinition,
+    PolicyDefinition { name, pattern, definition, priority, loss }: &PolicyDefinition,
     apply_to: &str,
 ) -> Result<()> {
-    cx.print_info(&format!("Setting policy \"{name}\" for pattern \"{pattern}\" ..."))?;
+    let info = format!("Setting policy \"{name}\" for pattern \"{pattern}\" ...");
     let (pattern, apply_to) = (pattern.clone(), apply_to.to_owned());
     let body = PolicySettings {
         pattern,
@@ -99,10 +101,16 @@ fn set_policy(
         apply_to,
         priority: *priority,
     };
-    cx.client.put(path!("{}/{}/{}", endpoint, cx.arguments.vhost, name), &body)
+    let path = path!("{}/{}/{}", endpoint, cx.arguments.vhost, name);
+    loss.send(cx, &info, (Method::PUT, path, Some(&json!(body)))).map(drop)
 }
 
-fn clear_policy(cx: &mut CommandContext<'_>, endpoint: &str, name: &str) -> Result<()> {
-    cx.print_info(&format!("Clearing policy \"{name}\" ..."))?;
-    cx.client.delete(path!("{}/{}/{}", endpoint, cx.arguments.vhost, name))
+fn clear_policy(
+    cx: &mut CommandContext<'_>,
+    kind: &str,
+    name: &str,
+    loss: &LossOptions,
+) -> Result<()> {
+    let path = path!("{}/{}/{}", kind, cx.arguments.vhost, name);
+    loss.delete(cx, &format!("Clearing policy \"{name}\" ..."), path)
 }

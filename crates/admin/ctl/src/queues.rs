@@ -4,10 +4,11 @@ use admin_api::body::messages::{
     DeletedMessages, MessageDeletion, OffsetRequest, RouteTestRequest,
 };
 use serde_json::{Map, Value, json};
+use ureq::http::Method;
 
 use crate::browse::{self, list_pages};
-use crate::cli::{Paging, QueueCommand};
-use crate::client::path;
+use crate::cli::{LossOptions, Paging, QueueCommand};
+use crate::client::{encode_segment, path};
 use crate::exit::{CommandError, Exit, Result};
 use crate::output::parse_json;
 use crate::run::CommandContext;
@@ -66,17 +67,21 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &QueueCommand) -> Re
             cx.print_info(&format!("Resuming queue '{name}' ..."))?;
             cx.client.put(path!("queues/{}/{}/resume", vhost, name), &json!({}))
         }
-        QueueCommand::DeleteQueue { name, if_empty, if_unused } => {
-            cx.print_info(&format!("Deleting queue '{name}' ..."))?;
+        QueueCommand::DeleteQueue { name, if_empty, if_unused, loss } => {
             let path = path!("queues/{}/{}", vhost, name);
-            cx.client.delete(&format!("{path}?if-empty={if_empty}&if-unused={if_unused}"))
+            let path = format!("{path}?if-empty={if_empty}&if-unused={if_unused}");
+            loss.delete(cx, &format!("Deleting queue '{name}' ..."), &path)
         }
-        QueueCommand::PurgeQueue { name, group: None } => {
-            cx.print_info(&format!("Purging queue '{name}' ..."))?;
-            cx.client.delete(path!("queues/{}/{}/contents", vhost, name))
+        QueueCommand::PurgeQueue { name, group: None, loss } => {
+            let path = path!("queues/{}/{}/contents", vhost, name);
+            loss.delete(cx, &format!("Purging queue '{name}' ..."), path)
         }
-        QueueCommand::PurgeQueue { name, group } => delete_messages(cx, name, &[], group.clone()),
-        QueueCommand::DeleteMessages { queue, ids } => delete_messages(cx, queue, ids, None),
+        QueueCommand::PurgeQueue { name, group, loss } => {
+            delete_messages(cx, name, &[], group.clone(), loss)
+        }
+        QueueCommand::DeleteMessages { queue, ids, loss } => {
+            delete_messages(cx, queue, ids, None, loss)
+        }
         QueueCommand::ListGroups { queue, blocked, key } => {
             browse::list_groups(cx, queue, *blocked, key.as_deref())
         }
@@ -116,13 +121,15 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &QueueCommand) -> Re
             let columns = "id due routing_key message_id delay_id payload_bytes";
             list_pages(cx, path!("exchanges/{}/{}/delayed", vhost, exchange), &[], &paging, columns)
         }
-        QueueCommand::CancelDelayedMessage { exchange, id } => {
+        QueueCommand::CancelDelayedMessage { exchange, id, shown } => {
             cx.print_info(&format!("Cancelling message {id} of exchange '{exchange}' ..."))?;
-            cx.client.delete(path!("exchanges/{}/{}/delayed/{}", vhost, exchange, id.to_string()))
+            let path = path!("exchanges/{}/{}/delayed/{}", vhost, exchange, id.to_string());
+            let query = shown.as_ref().map(|token| format!("?shown={}", encode_segment(token)));
+            cx.client.delete(&format!("{path}{}", query.unwrap_or_default()))
         }
-        QueueCommand::PurgeDelayedMessages { exchange } => {
-            cx.print_info(&format!("Purging the delayed messages of exchange '{exchange}' ..."))?;
-            cx.client.delete(path!("exchanges/{}/{}/contents", vhost, exchange))
+        QueueCommand::PurgeDelayedMessages { exchange, loss } => {
+            let info = format!("Purging the delayed messages of exchange '{exchange}' ...");
+            loss.delete(cx, &info, path!("exchanges/{}/{}/contents", vhost, exchange))
         }
         QueueCommand::ExplainRoute {
             exchange,
@@ -171,13 +178,15 @@ fn delete_messages(
     queue: &str,
     ids: &[u64],
     group: Option<String>,
+    loss: &LossOptions,
 ) -> Result<()> {
     let ids = group.is_none().then(|| ids.iter().map(ToString::to_string).collect());
-    let request = MessageDeletion { ids, group, group_id: None };
-    cx.print_info(&format!("Deleting messages from queue '{queue}' ..."))?;
-    let result = cx
-        .client
-        .post(path!("queues/{}/{}/messages/delete", cx.arguments.vhost, queue), &request)?;
+    let body = json!(MessageDeletion { ids, group, group_id: None });
+    let info = format!("Deleting messages from queue '{queue}' ...");
+    let path = path!("queues/{}/{}/messages/delete", cx.arguments.vhost, queue);
+    let Some(result) = loss.send(cx, &info, (Method::POST, path, Some(&body)))? else {
+        return Ok(());
+    };
     cx.print_body(&result, |cx, DeletedMessages { deleted, not_deleted }| {
         cx.print_result(&format!("Messages deleted: {deleted}"))?;
         if not_deleted.is_empty() {

@@ -86,6 +86,10 @@ impl CommandContext<'_> {
         }
     }
 
+    pub(crate) fn prints_info(&self) -> bool {
+        !self.arguments.quiet && !self.arguments.silent && self.arguments.formatter.is_table()
+    }
+
     /// Prints an informational line unless the output is quiet or machine-readable.
     pub(crate) fn print_info(&mut self, line: &str) -> Result<()> {
         if self.arguments.quiet { Ok(()) } else { self.print_result(line) }

@@ -38,9 +38,8 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &VhostCommand) -> Re
                 &VhostSettings { tracing: Some(tracing), ..VhostSettings::default() },
             )
         }
-        VhostCommand::DeleteVhost { name } => {
-            cx.print_info(&format!("Deleting vhost \"{name}\" ..."))?;
-            cx.client.delete(path!("vhosts/{}", name))
+        VhostCommand::DeleteVhost { name, loss } => {
+            loss.delete(cx, &format!("Deleting vhost \"{name}\" ..."), path!("vhosts/{}", name))
         }
         VhostCommand::ListVhostLimits { global: false } => {
             cx.print_info(&format!("Listing limits for vhost \"{vhost}\" ..."))?;

@@ -2,6 +2,7 @@
 
 use clap::{Args, Subcommand};
 
+use super::LossOptions;
 use super::help::examples;
 
 /// Policies, runtime parameters and shovels.
@@ -23,6 +24,8 @@ pub enum PolicyCommand {
     ClearPolicy {
         /// Policy name.
         name: String,
+        #[command(flatten)]
+        loss: LossOptions,
     },
     /// Lists operator policies of a virtual host.
     ListOperatorPolicies,
@@ -38,6 +41,8 @@ pub enum PolicyCommand {
     ClearOperatorPolicy {
         /// Policy name.
         name: String,
+        #[command(flatten)]
+        loss: LossOptions,
     },
     /// Lists runtime parameters of a virtual host.
     ListParameters,
@@ -50,6 +55,8 @@ pub enum PolicyCommand {
         name: String,
         /// Parameter value as JSON.
         value: String,
+        #[command(flatten)]
+        loss: LossOptions,
     },
     /// Removes a runtime parameter of a virtual host.
     ClearParameter {
@@ -57,6 +64,8 @@ pub enum PolicyCommand {
         component: String,
         /// Parameter name.
         name: String,
+        #[command(flatten)]
+        loss: LossOptions,
     },
     /// Lists the shovels of a virtual host with their state.
     ShovelStatus,
@@ -98,4 +107,6 @@ pub struct PolicyDefinition {
     /// The matching policy with the highest priority applies.
     #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
     pub priority: i64,
+    #[command(flatten)]
+    pub loss: LossOptions,
 }

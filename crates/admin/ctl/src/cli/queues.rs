@@ -4,6 +4,7 @@ use std::num::NonZeroU64;
 
 use clap::{Args, Subcommand};
 
+use super::LossOptions;
 use super::help::examples;
 use crate::columns;
 
@@ -77,6 +78,8 @@ pub enum QueueCommand {
         /// Delete the queue only if it has no consumers.
         #[arg(long = "if-unused", short = 'u')]
         if_unused: bool,
+        #[command(flatten)]
+        loss: LossOptions,
     },
     /// Stops the deliveries of a queue until it is resumed. Publishing continues.
     PauseQueue {
@@ -88,13 +91,15 @@ pub enum QueueCommand {
         /// Queue name.
         name: String,
     },
-    /// Removes the messages that are ready or wait for a retry, or those of one message group.
+    /// Removes all messages except unacknowledged ones, or those of one message group.
     PurgeQueue {
         /// Queue name.
         name: String,
         /// Remove only the messages with this group key.
         #[arg(long, value_name = "KEY")]
         group: Option<String>,
+        #[command(flatten)]
+        loss: LossOptions,
     },
     /// Deletes single messages that are ready or wait for a retry.
     #[command(after_help = examples(&["delete_messages orders --ids 17,42"]))]
@@ -104,6 +109,8 @@ pub enum QueueCommand {
         /// Comma-separated IDs of the messages, as printed by `browse_messages`.
         #[arg(long, value_delimiter = ',', required = true)]
         ids: Vec<u64>,
+        #[command(flatten)]
+        loss: LossOptions,
     },
     /// Lists the 100 largest message groups of a queue.
     ///
@@ -217,11 +224,16 @@ pub enum QueueCommand {
         exchange: String,
         /// ID of the message, as printed in the column `id` by `list_delayed_messages`.
         id: u64,
+        /// Fail if the ID may have been reused since a listing printed this token.
+        #[arg(long, value_name = "TOKEN")]
+        shown: Option<String>,
     },
     /// Removes all pending and due messages from a delayed exchange.
     PurgeDelayedMessages {
         /// Exchange name.
         exchange: String,
+        #[command(flatten)]
+        loss: LossOptions,
     },
     /// Prints where a message would be routed, or why it would not be, without publishing it.
     #[command(alias = "test_route")]

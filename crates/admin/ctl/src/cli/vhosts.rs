@@ -2,6 +2,7 @@
 
 use clap::{Args, Subcommand};
 
+use super::LossOptions;
 use super::help::examples;
 use crate::columns;
 
@@ -33,6 +34,8 @@ pub enum VhostCommand {
     DeleteVhost {
         /// Virtual host name.
         name: String,
+        #[command(flatten)]
+        loss: LossOptions,
     },
     /// Lists limits of a virtual host.
     ListVhostLimits {

@@ -58,8 +58,8 @@ fn list_groups_encodes_the_key_and_shows_the_holder() {
 #[test]
 fn deletions_name_the_messages_that_remain() {
     for (args, field) in [
-        (["delete_messages", "q", "--ids", "17,42"], r#""ids":["17","42"]"#),
-        (["purge_queue", "q", "--group", "a"], r#""group":"a""#),
+        (["-q", "delete_messages", "q", "--ids", "17,42"], r#""ids":["17","42"]"#),
+        (["-q", "purge_queue", "q", "--group", "a"], r#""group":"a""#),
     ] {
         let (exit, out, _, requests) =
             run_ctl(&args, &[(200, r#"{"deleted":1,"not_deleted":["42"]}"#)]);

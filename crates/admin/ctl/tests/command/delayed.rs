@@ -22,13 +22,15 @@ fn cancel_delayed_message_fails_if_it_is_not_pending() {
     let (exit, _, _, requests) = run_ctl(&args, &[(204, "")]);
     assert_eq!(exit, Exit::Success);
     assert_eq!(requests, ["DELETE /api/exchanges/%2F/later/delayed/7"]);
+    let (_, _, _, requests) = run_ctl(&[&args[..], &["--shown", "1-0"]].concat(), &[(204, "")]);
+    assert_eq!(requests, ["DELETE /api/exchanges/%2F/later/delayed/7?shown=1-0"]);
     let (exit, _, error, _) = run_ctl(&args, &[(404, r#"{"reason":"no pending message"}"#)]);
     assert_eq!((exit, error.as_str()), (Exit::Data, "Error:\nno pending message\n"));
 }
 
 #[test]
 fn purge_delayed_messages_deletes_the_collection() {
-    let (exit, _, _, requests) = run_ctl(&["purge_delayed_messages", "later"], &[(204, "")]);
+    let (exit, _, _, requests) = run_ctl(&["-q", "purge_delayed_messages", "later"], &[(204, "")]);
     assert_eq!(exit, Exit::Success);
     assert_eq!(requests, ["DELETE /api/exchanges/%2F/later/contents"]);
 }

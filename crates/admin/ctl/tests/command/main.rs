@@ -11,6 +11,7 @@ mod find;
 mod fixtures;
 mod help;
 mod lifecycle;
+mod loss;
 mod members;
 mod migrate;
 mod mock_node;
@@ -193,7 +194,7 @@ fn failures_have_exit_codes_and_reasons() {
     assert_eq!(exit, Exit::NoUser);
     assert!(err.contains("User \"u\" does not exist"));
     assert_eq!(requests, ["GET /api/users/u"]);
-    let (exit, ..) = run_ctl(&["delete_queue", "q"], &not_found);
+    let (exit, ..) = run_ctl(&["delete_queue", "q"], &[not_found[0]; 2]);
     assert_eq!(exit, Exit::Data);
     let alarm = [(503, r#"{"status":"failed","reason":"There are alarms"}"#)];
     let (exit, _, err, _) = run_ctl(&["check_alarms"], &alarm);
@@ -229,7 +230,17 @@ fn mutating_commands_send_expected_requests() {
         ]
     );
     let (_, _, _, requests) = run_ctl(
-        &["set_policy", "p", "^q", "{\"max-length\":5}", "--priority", "2", "--apply-to", "queues"],
+        &[
+            "-q",
+            "set_policy",
+            "p",
+            "^q",
+            "{\"max-length\":5}",
+            "--priority",
+            "2",
+            "--apply-to",
+            "queues",
+        ],
         &[(201, "")],
     );
     assert_eq!(
@@ -237,7 +248,7 @@ fn mutating_commands_send_expected_requests() {
         ["PUT /api/policies/%2F/p {\"apply-to\":\"queues\",\"definition\":{\"max-length\":5},\
            \"pattern\":\"^q\",\"priority\":2}"]
     );
-    let (_, _, _, requests) = run_ctl(&["delete_queue", "a/b", "--if-empty"], &[(204, "")]);
+    let (_, _, _, requests) = run_ctl(&["-q", "delete_queue", "a/b", "--if-empty"], &[(204, "")]);
     assert_eq!(requests, ["DELETE /api/queues/%2F/a%2Fb?if-empty=true&if-unused=false"]);
     let (_, _, _, requests) = run_ctl(
         &["set_user_tags", "u", "administrator"],
@@ -252,7 +263,7 @@ fn mutating_commands_send_expected_requests() {
 
 #[test]
 fn parameters_are_set_cleared_and_listed_as_json() {
-    let args = ["set_parameter", "vhost-limits", "limits", "{\"max-queues\": 5}", "-p", "v"];
+    let args = ["-q", "set_parameter", "vhost-limits", "limits", "{\"max-queues\": 5}", "-p", "v"];
     let (exit, _, _, requests) = run_ctl(&args, &[(204, "")]);
     assert_eq!(exit, Exit::Success);
     let expected = "PUT /api/parameters/vhost-limits/v/limits {\"value\":{\"max-queues\":5}}";

@@ -33,9 +33,9 @@ fn restart_and_delete_fail_for_an_unknown_shovel() {
 #[test]
 fn set_parameter_does_not_print_credentials() {
     let args = ["set_parameter", "shovel", "s", r#"{"src-uri":"amqp://u:secret@old"}"#];
-    let (exit, out, _, requests) = run_ctl(&args, &[(201, "")]);
+    let (exit, out, _, requests) = run_ctl(&args, &[(404, ""), (201, "")]);
     assert_eq!(exit, Exit::Success);
     assert!(out.starts_with("Setting") && !out.contains("secret"), "{out}");
-    assert!(requests[0].starts_with("PUT /api/parameters/shovel/%2F/s "), "{requests:?}");
-    assert!(requests[0].contains("secret"), "{requests:?}");
+    assert!(requests[1].starts_with("PUT /api/parameters/shovel/%2F/s "), "{requests:?}");
+    assert!(requests[1].contains("secret"), "{requests:?}");
 }

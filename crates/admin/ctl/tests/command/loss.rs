@@ -1,0 +1,84 @@
+//! The count that precedes a removal of messages, `--dry-run` and `--shown`.
+
+use ctl::exit::Exit;
+
+use crate::mock_node::CannedResponse;
+use crate::run_ctl;
+
+const LOSS: CannedResponse = (
+    200,
+    r#"{"messages":40,"queue_count":2,"token":"7-0-9-40","queues":[
+        {"vhost":"/","name":"down","messages":0,"may_lose_more":true},
+        {"vhost":"/","name":"q","messages":40,"may_lose_more":false}]}"#,
+);
+const COUNT: &str = "Messages to remove: 40. Queues affected: 2.\n  \
+    0 or more from 'down' in vhost '/'\n  40 from 'q' in vhost '/'\n";
+const DONE: CannedResponse = (200, r#"{"deleted":40}"#);
+/// The response of a version without previews.
+const UNKNOWN: CannedResponse = (404, r#"{"reason":"Not Found"}"#);
+
+const COMMANDS: &[&[&str]] = &[
+    &["purge_queue", "q"],
+    &["purge_queue", "q", "--group", "a"],
+    &["delete_messages", "q", "--ids", "1"],
+    &["delete_queue", "q"],
+    &["purge_delayed_messages", "later"],
+    &["delete_vhost", "v"],
+    &["set_policy", "p", ".*", "{}"],
+    &["set_operator_policy", "p", ".*", "{}"],
+    &["clear_policy", "p"],
+    &["clear_operator_policy", "p"],
+    &["set_parameter", "operator_policy", "p", "{}"],
+    &["clear_parameter", "operator_policy", "p"],
+];
+
+#[test]
+fn the_count_is_printed_first_and_a_busy_queue_fails_no_script() {
+    for command in COMMANDS {
+        let (exit, out, _, requests) = run_ctl(command, &[LOSS, DONE]);
+        assert!(exit == Exit::Success && out.starts_with(COUNT), "{command:?}: {out}");
+        let guard = "shown=7-0-9-40&allow-more=true";
+        let unguarded =
+            requests[1].replace(&format!("?{guard}"), "").replace(&format!("&{guard}"), "");
+        assert_ne!(unguarded, requests[1]);
+        assert_eq!(requests[0], unguarded.replace("/api/", "/api/loss/"));
+    }
+}
+
+#[test]
+fn a_dry_run_sends_only_the_preview() {
+    for command in COMMANDS {
+        let (exit, out, _, requests) =
+            run_ctl(&[command, &["--dry-run"][..]].concat(), &[LOSS, DONE]);
+        assert!(exit == Exit::Success && out.starts_with(COUNT), "{command:?}: {out}");
+        assert!(out.ends_with("--shown 7-0-9-40\n"), "{out}");
+        assert!(requests.len() == 1 && requests[0].contains(" /api/loss/"), "{requests:?}");
+    }
+}
+
+#[test]
+fn shown_tolerates_no_other_messages() {
+    let args = ["purge_queue", "q", "--shown", "7-0-9-41"];
+    let (exit, _, err, requests) = run_ctl(&args, &[LOSS, (412, r#"{"reason":"changed"}"#)]);
+    assert_eq!((exit, err.as_str()), (Exit::Data, "Error:\nchanged\n"));
+    assert_eq!(requests[1], "DELETE /api/queues/%2F/q/contents?shown=7-0-9-41");
+}
+
+#[test]
+fn a_node_without_previews_gets_only_unconditional_requests() {
+    let (exit, out, _, requests) = run_ctl(&["purge_queue", "q"], &[UNKNOWN, DONE]);
+    assert_eq!((exit, out.as_str()), (Exit::Success, "Purging queue 'q' ...\n"));
+    assert_eq!(requests[1], "DELETE /api/queues/%2F/q/contents");
+    for option in ["--dry-run", "--shown=7-0"] {
+        let (exit, _, _, requests) = run_ctl(&["purge_queue", "q", option], &[UNKNOWN, DONE]);
+        assert_eq!((exit, requests.len()), (Exit::Data, 1), "{option}");
+    }
+}
+
+#[test]
+fn a_listing_prints_its_token_only_for_people() {
+    let page = [(200, r#"{"items":[],"next":null,"token":"7-0"}"#)];
+    let (_, out, ..) = run_ctl(&["browse_messages", "q", "--formatter", "pretty_table"], &page);
+    assert!(out.ends_with("--shown 7-0\n"), "{out}");
+    assert!(!run_ctl(&["browse_messages", "q"], &page).1.contains("7-0"));
+}
