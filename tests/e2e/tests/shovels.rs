@@ -1,5 +1,6 @@
 //! Dynamic shovels, within a cluster and between brokers.
 
+mod exchanges;
 mod migration;
 mod streams;
 mod unforwardable;
@@ -276,7 +277,7 @@ fn exchange_shovel_filters_by_key_and_adds_forward_headers(node: &Node) {
         }
     }
     assert_success(&api.delete(PARAMETER));
-    until_equal("the shovel's exclusive queue is deleted", &2, || {
+    until_equal("the shovel's queue is deleted", &2, || {
         api.get_json("queues").as_array().unwrap().len()
     });
 }

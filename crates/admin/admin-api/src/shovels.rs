@@ -4,6 +4,7 @@
 //! [`StoredShovel`], and every node derives the same [`ShovelSpec`] from that.
 
 mod eligibility;
+mod exchange_queue;
 mod parse;
 mod position;
 mod stored;
@@ -19,6 +20,7 @@ use serde_json::{Map, Value};
 use utoipa::ToSchema;
 
 pub use self::eligibility::{Owner, check, refusals, with_exported_owner};
+pub use self::exchange_queue::ExchangeQueue;
 pub use self::position::{Fingerprint, LOCK_PREFIX, Position, StreamPosition, lock_id};
 pub use self::uri::{Credentials, EndpointUri, RemoteUri, TlsOptions};
 
@@ -42,6 +44,9 @@ pub struct StoredShovel {
     /// The position from a backup. Applies until the shovel has saved one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored_position: Option<StreamPosition>,
+    /// The name of its [`ExchangeQueue`] in a backup. Applies until the shovel has saved one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored_queue: Option<String>,
 }
 
 /// A validated definition.
@@ -93,13 +98,16 @@ impl SourceSpec {
         self.consumer_arguments.inner().get(STREAM_OFFSET)
     }
 
-    /// Whether both read the same queue from the same start. Alternative URIs lead to one cluster,
-    /// so a single common address is enough.
+    /// Whether both read the same queue from the same start.
     fn is_same_source(&self, other: &Self) -> bool {
-        let (Origin::Queue(queue), Origin::Queue(other_queue)) = (&self.origin, &other.origin)
-        else {
-            return false;
-        };
+        matches!((&self.origin, &other.origin), (Origin::Queue(a), Origin::Queue(b)) if a.name == b.name)
+            && self.start() == other.start()
+            && self.is_same_vhost(other)
+    }
+
+    /// Whether both connect to the same virtual host of the same broker. Alternative URIs lead to
+    /// one cluster, so a single common address is enough.
+    pub fn is_same_vhost(&self, other: &Self) -> bool {
         let address = |uri: &EndpointUri| {
             (
                 uri.remote.as_ref().map(|remote| (remote.host.clone(), remote.port)),
@@ -107,9 +115,7 @@ impl SourceSpec {
             )
         };
         let addresses: Vec<_> = self.uris.iter().map(address).collect();
-        queue.name == other_queue.name
-            && self.start() == other.start()
-            && other.uris.iter().any(|uri| addresses.contains(&address(uri)))
+        other.uris.iter().any(|uri| addresses.contains(&address(uri)))
     }
 }
 
@@ -117,10 +123,11 @@ impl SourceSpec {
 #[derive(Debug, Clone, PartialEq)]
 pub enum Origin {
     Queue(QueueTarget),
-    /// An exclusive queue is bound to the exchange for as long as the source is connected.
+    /// The shovel binds an [`ExchangeQueue`], which it declares with `arguments`.
     Exchange {
         name: String,
         binding_key: String,
+        arguments: FieldTable,
     },
 }
 

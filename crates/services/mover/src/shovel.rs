@@ -16,6 +16,7 @@
 pub mod budget;
 mod checkpoint;
 mod endpoint;
+mod exchange_queue;
 mod link;
 mod local;
 mod ownership;

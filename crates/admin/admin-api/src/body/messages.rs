@@ -155,7 +155,7 @@ response! {
 fn source_names(spec: &ShovelSpec) -> [Option<&String>; 3] {
     match &spec.source.origin {
         Origin::Queue(queue) => [Some(&queue.name), None, None],
-        Origin::Exchange { name, binding_key } => [None, Some(name), Some(binding_key)],
+        Origin::Exchange { name, binding_key, .. } => [None, Some(name), Some(binding_key)],
     }
 }
 

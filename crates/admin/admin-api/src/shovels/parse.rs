@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use amq_protocol_types::{AMQPValue, FieldTable};
 use amqp_codec::properties::Properties;
 use serde_json::{Map, Value};
 
@@ -18,6 +19,8 @@ const DEFAULT_PREFETCH: u16 = 1000;
 const MAX_PREFETCH: u16 = 8192;
 /// The default of RabbitMQ's quorum queues.
 const DEFAULT_DELIVERY_LIMIT: i64 = 20;
+/// For the queue of an exchange source. RabbitMQ before 4.0 refuses -1, which means no limit.
+const UNREACHABLE_DELIVERY_LIMIT: i64 = i32::MAX as i64;
 const DEFAULT_RECONNECT_DELAY: Duration = Duration::from_secs(5);
 /// Shorter delays are raised to this, so that a failing shovel does not spin.
 const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(100);
@@ -124,22 +127,33 @@ impl Fields<'_> {
         self.take(key, uri_list)?.ok_or_else(|| format!("Key \"{key}\" not found in {}", self.name))
     }
 
-    fn queue(&mut self, side: &str) -> Result<Option<QueueTarget>, String> {
+    /// Takes the queue of one side, and the arguments, which may be given without a queue.
+    fn queue(&mut self, side: &str) -> Result<(Option<QueueTarget>, FieldTable), String> {
         let arguments_key = format!("{side}-queue-args");
         let arguments = self.take(&arguments_key, object)?.unwrap_or_default();
         let arguments =
             from_json::table(&arguments).map_err(|error| format!("{arguments_key}: {error}"))?;
         let is_predeclared = self.take(&format!("{side}-predeclared"), boolean)? == Some(true);
         let name = self.take(&format!("{side}-queue"), nonempty_name)?;
-        Ok(name.map(|name| QueueTarget { name, arguments: (!is_predeclared).then_some(arguments) }))
+        let declared = (!is_predeclared).then(|| arguments.clone());
+        Ok((name.map(|name| QueueTarget { name, arguments: declared }), arguments))
     }
 
     fn source(&mut self) -> Result<SourceSpec, String> {
         let binding_key = self.take("src-exchange-key", from_json::short_string)?;
-        let origin = match (self.queue("src")?, self.take("src-exchange", nonempty_name)?) {
+        let (queue, mut arguments) = self.queue("src")?;
+        let mut default_limit = DEFAULT_DELIVERY_LIMIT;
+        let origin = match (queue, self.take("src-exchange", nonempty_name)?) {
             (Some(queue), None) => Origin::Queue(queue),
             (None, Some(name)) => {
-                Origin::Exchange { name, binding_key: binding_key.unwrap_or_default() }
+                if !arguments.contains_key("x-queue-type") {
+                    arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
+                    if !arguments.contains_key("x-delivery-limit") {
+                        default_limit = UNREACHABLE_DELIVERY_LIMIT;
+                        arguments.insert("x-delivery-limit".into(), default_limit.into());
+                    }
+                }
+                Origin::Exchange { name, binding_key: binding_key.unwrap_or_default(), arguments }
             }
             (None, None) => return Err("Must specify 'src-exchange' or 'src-queue'".to_owned()),
             (Some(_), Some(_)) => {
@@ -159,7 +173,7 @@ impl Fields<'_> {
             prefetch: self
                 .take_aliased("src", "prefetch-count", prefetch)?
                 .unwrap_or(DEFAULT_PREFETCH),
-            delivery_limit: delivery_limit.unwrap_or(DEFAULT_DELIVERY_LIMIT).try_into().ok(),
+            delivery_limit: delivery_limit.unwrap_or(default_limit).try_into().ok(),
             may_be_auto_delete: self.take("src-auto-delete", boolean)? != Some(false),
             keeps_messages: self.take("src-keep-messages", boolean)? == Some(true),
             consumer_tag: consumer_tag
@@ -176,7 +190,7 @@ impl Fields<'_> {
         let keeps_route = self.take("dest-keep-route", boolean)? == Some(true);
         let routing_key = self.take("dest-exchange-key", from_json::short_string)?;
         let exchange = self.take("dest-exchange", from_json::short_string)?;
-        let target = match (self.queue("dest")?, exchange) {
+        let target = match (self.queue("dest")?.0, exchange) {
             (Some(queue), None) => Target::Queue { queue, keeps_route },
             (None, name) => Target::Exchange { name, routing_key },
             (Some(_), Some(_)) => {

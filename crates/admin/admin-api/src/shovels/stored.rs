@@ -25,7 +25,8 @@ impl StoredShovel {
             Some(old) => (now_ms.max(old.revision.saturating_add(1)), None),
             None => (now_ms, None),
         };
-        Self { definition, owner, revision, restored_position }
+        let restored_queue = previous.and_then(|old| old.restored_queue.clone());
+        Self { definition, owner, revision, restored_position, restored_queue }
     }
 
     /// Returns `None` for a parameter of another component, or with a malformed value.

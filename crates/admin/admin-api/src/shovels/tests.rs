@@ -88,8 +88,19 @@ fn keys_and_aliases_change_the_defaults() {
             spec.source.origin = Origin::Queue(QueueTarget { arguments: None, ..queue("a") });
         }),
         (json!({"src-queue": null, "src-exchange": "x", "src-exchange-key": "#"}), |spec| {
-            spec.source.origin = Origin::Exchange { name: "x".into(), binding_key: "#".into() };
+            let arguments = table(&json!({"x-queue-type": "quorum", "x-delivery-limit": i32::MAX}));
+            let (name, binding_key) = ("x".into(), "#".into());
+            spec.source.origin = Origin::Exchange { name, binding_key, arguments };
+            spec.source.delivery_limit = Some(i32::MAX as u64);
         }),
+        (
+            json!({"src-queue": null, "src-exchange": "x", "src-queue-args": {"x-queue-type": "classic"}}),
+            |spec| {
+                let arguments = table(&json!({"x-queue-type": "classic"}));
+                let (name, binding_key) = ("x".into(), String::new());
+                spec.source.origin = Origin::Exchange { name, binding_key, arguments };
+            },
+        ),
         (json!({"dest-queue-args": {"x-queue-type": "quorum"}, "dest-keep-route": true}), |spec| {
             let arguments = Some(table(&json!({"x-queue-type": "quorum"})));
             let queue = QueueTarget { arguments, ..queue("b") };

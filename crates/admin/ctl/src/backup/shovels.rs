@@ -4,8 +4,8 @@
 //! before a position was therefore in its destination when that was read.
 
 use admin_api::shovels::{
-    EndpointUri, Origin, Owner, Position, ShovelSpec, StoredShovel, StreamPosition, Target,
-    with_exported_owner,
+    EndpointUri, ExchangeQueue, Origin, Owner, Position, ShovelSpec, StoredShovel, StreamPosition,
+    Target, with_exported_owner,
 };
 use metadata::command::Command;
 use metadata::object_name::ObjectName;
@@ -68,6 +68,8 @@ pub(super) fn restore(
     // The target may still have a position that an interrupted restore saved.
     shovel.revision = rand::random::<u32>().into();
     shovel.restored_position = Some(position);
+    let queue = ExchangeQueue::load(source, parameter);
+    shovel.restored_queue = queue.map(|queue| queue.name).or(shovel.restored_queue);
     let command = Command::PutParameter(shovel.into_parameter(vhost, name));
     if command.encode_checked().is_ok() {
         return command;

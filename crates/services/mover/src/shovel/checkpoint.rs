@@ -14,6 +14,7 @@ use metadata::state::State;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use super::endpoint::EndpointResult;
 use crate::window::RetryDelay;
 
 /// The minimum time between two saves. A crash repeats the messages of about this period.
@@ -53,6 +54,14 @@ impl Checkpoint {
         })
     }
 
+    /// Replaces the value of the lock, in one attempt.
+    pub(super) async fn store(&self, gateway: &GatewayContext, value: String) -> EndpointResult {
+        let id = lock_id(&self.parameter.vhost, &self.parameter.name);
+        let command = CoordinationCommand::Store { id, token: self.token, value };
+        let is_done = submit(gateway, command).await;
+        is_done.then_some(()).ok_or_else(|| "failed to save the name of its queue".to_owned())
+    }
+
     /// Runs `shovel` from the saved position, and saves that periodically and at the end.
     pub(super) async fn save_during<F: Future>(
         &self,
@@ -83,11 +92,15 @@ impl Checkpoint {
         let (store, mut delay) = (&gateway.metadata_store, RetryDelay::default());
         loop {
             let Some(command) = self.command(&store.state(), position) else { return };
-            let submitted = Box::pin(store.submit(Command::Coordinate(command))).await;
-            if submitted.is_ok_and(|out| out.coordination == Some(CoordinationResult::Done)) {
+            if submit(gateway, command).await {
                 return;
             }
             sleep(delay.take()).await;
         }
     }
+}
+
+async fn submit(gateway: &GatewayContext, command: CoordinationCommand) -> bool {
+    let submitted = Box::pin(gateway.metadata_store.submit(Command::Coordinate(command))).await;
+    submitted.is_ok_and(|out| out.coordination == Some(CoordinationResult::Done))
 }

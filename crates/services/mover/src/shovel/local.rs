@@ -7,12 +7,16 @@ use std::sync::Arc;
 
 use admin_api::shovels::{EndpointUri, Owner, QueueTarget};
 use auth::Principal;
-use client_api::request::{Error, QueueDeclare};
+use client_api::request::{Error, QueueDeclare, Request};
 use gateway::in_process::{CHANNEL, LocalConnection as Connection, LocalLogin};
+use metadata::command::Command;
+use metadata::objects::binding::{Binding, Destination};
 use model::refusal::code;
 
 pub(super) use self::destination::run_destination;
 pub(super) use self::source::run_source;
+use super::endpoint::EndpointResult;
+use super::exchange_queue::Disposal;
 use super::task::ShovelContext;
 
 /// The name of the user of an unrestricted shovel.
@@ -50,7 +54,7 @@ pub(super) async fn connect(
 }
 
 /// Declares a queue if it is missing and not predeclared. Returns its number of ready messages.
-async fn ensure_queue(connection: &mut Connection, queue: &QueueTarget) -> Result<u64, String> {
+async fn ensure_queue(connection: &mut Connection, queue: &QueueTarget) -> Result<u64, Error> {
     let name = &queue.name;
     let found = connection.declare(QueueDeclare { passive: true, ..durable_queue(name) }).await;
     let result = match (found, &queue.arguments) {
@@ -60,8 +64,33 @@ async fn ensure_queue(connection: &mut Connection, queue: &QueueTarget) -> Resul
         }
         (found, _) => found,
     };
-    let (_, ready) = result.map_err(|error| failure("open queue", name, &error))?;
-    Ok(ready)
+    result.map(|(_, ready)| ready)
+}
+
+/// Unbinds the queue of an exchange source. That needs no permission: the queue is the shovel's own,
+/// and must go even if its user has gone first.
+pub(super) async fn unbind(
+    cx: &ShovelContext,
+    uri: &EndpointUri,
+    (exchange, key): (&str, &str),
+    queue: &str,
+    disposal: Disposal,
+) -> EndpointResult {
+    let vhost = uri.vhost.as_str().into();
+    let command = if disposal == Disposal::Delete {
+        Command::DeleteQueue { vhost, name: queue.into(), id: None, term: None }
+    } else {
+        let (source, routing_key) = (exchange.into(), key.into());
+        let (destination, arguments) = (Destination::Queue(queue.into()), <_>::default());
+        Command::Unbind(Binding { vhost, source, destination, routing_key, arguments })
+    };
+    let mut result = cx.gateway.metadata_store.submit(command).await.map(drop);
+    if result.is_ok() && disposal == Disposal::DeleteIfEmpty {
+        let (channel, queue) = (CHANNEL, queue.to_owned());
+        let delete = Request::QueueDelete { channel, queue, if_unused: false, if_empty: true };
+        result = connect(cx, "source", uri).await?.call(delete).await.map(drop);
+    }
+    result.map_err(|error| failure("release queue", queue, &error))
 }
 
 fn durable_queue(name: &str) -> QueueDeclare {

@@ -15,11 +15,11 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use admin_api::shovels::{COMPONENT, LOCK_PREFIX, lock_id};
+use admin_api::shovels::{COMPONENT, ExchangeQueue, LOCK_PREFIX, lock_id};
 use metadata::coordination::{CoordinationCommand, CoordinationResult};
 use metadata::objects::Name;
 use metadata::objects::lock::{Lock, LockHolder};
-use metadata::objects::parameter::Parameter;
+use metadata::objects::parameter::{Parameter, RESTORE_PARAMETER};
 use metadata::state::State;
 use model::id::NodeId;
 use model::sequencing::NodeBoot;
@@ -27,6 +27,9 @@ use model::time::Millis;
 use sha2::{Digest, Sha256};
 
 const LEASE_PREFIX: &str = "shovel-lease/";
+
+/// Marks the last definition of a deleted shovel, whose task only deletes its [`ExchangeQueue`].
+pub(super) const DELETED_KEY: &str = "is_deleted";
 
 const LEASE_MS: u64 = 10_000;
 const LEASE_RENEWAL_MS: u64 = 3_000;
@@ -275,12 +278,22 @@ fn lease_id(node: u64) -> String {
 }
 
 fn definitions(state: &State) -> BTreeMap<Name, Arc<Parameter>> {
-    state
+    let mut all: BTreeMap<_, _> = state
         .vhosts()
         .flat_map(|vhost| state.parameters(&vhost.name))
         .filter(|parameter| &*parameter.component == COMPONENT)
         .map(|parameter| (lock_id(&parameter.vhost, &parameter.name), Arc::clone(parameter)))
-        .collect()
+        .collect();
+    // A repeated restore deletes its shovels only to create them again.
+    for lock in state.locks().filter(|_| state.global_parameter(RESTORE_PARAMETER).is_none()) {
+        if !all.contains_key(&lock.id)
+            && let Some(ExchangeQueue { mut shovel, .. }) = ExchangeQueue::from_lock(lock)
+        {
+            shovel.value[DELETED_KEY] = true.into();
+            all.insert(Name::clone(&lock.id), Arc::new(shovel));
+        }
+    }
+    all
 }
 
 /// The token and holder of a lock that is held.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use admin_api::shovels::{EndpointUri, QueueTarget, RemoteUri};
 use amq_protocol::protocol::AMQPClass;
-use amq_protocol::protocol::queue::{AMQPMethod as Queue, Declare, DeclareOk};
+use amq_protocol::protocol::queue::{AMQPMethod as Queue, Declare, DeclareOk, Delete, Unbind};
 use amq_protocol_types::FieldTable;
 use amqp_client::{Client, Error, Options};
 use gateway::SHOVEL_NAME_PREFIX;
@@ -19,6 +19,7 @@ use tokio::time::timeout;
 pub(super) use self::destination::serve as serve_destination;
 pub(super) use self::source::serve as serve_source;
 use super::endpoint::{EndpointResult, TOUCH_INTERVAL};
+use super::exchange_queue::Disposal;
 use super::local;
 use super::task::ShovelContext;
 
@@ -32,6 +33,27 @@ const READ_BUFFER_BYTES: usize = 32 << 10;
 pub(super) async fn run<F: Future<Output = Result<(), Error>>>(
     cx: &ShovelContext,
     end: &str,
+    uri: &EndpointUri,
+    remote: &RemoteUri,
+    serve: impl FnOnce(Client) -> F,
+) -> EndpointResult {
+    let serve = async |client| {
+        // Like an incoming connection, it counts against the limits after its handshake.
+        let mut connection = local::connect(cx, end, uri).await?;
+        let result = tokio::select! {
+            biased;
+            error = connection.closed() => Err(local::failure("use", &uri.to_string(), &error)),
+            result = serve(client) => Ok(result),
+        };
+        connection.close().await;
+        result
+    };
+    with_client(cx, uri, remote, serve).await
+}
+
+/// Connects and runs `serve`, whose inner error is that of the connection.
+pub(super) async fn with_client<F: Future<Output = Result<Result<(), Error>, String>>>(
+    cx: &ShovelContext,
     uri: &EndpointUri,
     remote: &RemoteUri,
     serve: impl FnOnce(Client) -> F,
@@ -56,15 +78,7 @@ pub(super) async fn run<F: Future<Output = Result<(), Error>>>(
     let connected = timeout(limit, Box::pin(connect)).await;
     let error = match connected.unwrap_or_else(|_| Err(format!("no response within {limit:?}"))) {
         Ok(client) => {
-            // Like an incoming connection, it counts against the limits after its handshake.
-            let mut connection = local::connect(cx, end, uri).await?;
-            let result = tokio::select! {
-                biased;
-                error = connection.closed() => Err(local::failure("use", &uri.to_string(), &error)),
-                result = serve(client) => Ok(result),
-            };
-            connection.close().await;
-            let Err(error) = result? else { return Ok(()) };
+            let Err(error) = serve(client).await? else { return Ok(()) };
             format!("the connection to {uri} failed: {error}")
         }
         Err(error) => format!("failed to connect to {uri}: {error}"),
@@ -126,6 +140,39 @@ async fn ensure_queue(client: &mut Client, queue: &QueueTarget) -> Result<Declar
             declare(client, durable_queue(&queue.name, arguments)).await
         }
         (found, _) => found,
+    }
+}
+
+/// Unbinds the queue of an exchange source. The inner error is that of the connection.
+pub(super) async fn unbind(
+    mut client: Client,
+    (exchange, key): (&str, &str),
+    queue: &str,
+    disposal: Disposal,
+) -> Result<Result<(), Error>, String> {
+    let mut has_messages = false;
+    let requests = async {
+        let (exchange, routing_key) = (exchange.into(), key.into());
+        let unbind = Unbind { queue: queue.into(), exchange, routing_key, ..Unbind::default() };
+        if disposal != Disposal::Delete {
+            client.call(AMQPClass::Queue(Queue::Unbind(unbind))).await?;
+        }
+        // RabbitMQ's quorum queues do not support `if-empty`. A consumer may hold messages.
+        if disposal == Disposal::DeleteIfEmpty {
+            let found = declare(&mut client, look_up(queue)).await?;
+            has_messages = found.message_count > 0 || found.consumer_count > 0;
+        }
+        if disposal != Disposal::Keep && !has_messages {
+            let delete = Delete { queue: queue.into(), ..Delete::default() };
+            client.call(AMQPClass::Queue(Queue::Delete(delete))).await?;
+        }
+        client.close().await
+    };
+    match requests.await {
+        _ if has_messages => Err("it is not empty".to_owned()),
+        // The source was not permitted to declare the queue either.
+        Err(Error::Closed { code: code::ACCESS_REFUSED | code::NOT_FOUND, .. }) => Ok(Ok(())),
+        result => Ok(result),
     }
 }
 

@@ -177,7 +177,7 @@ fn encode_hop(spec: &ShovelSpec, cluster_name: &str, vhost: &str, name: &str) ->
     add("dest-uri", spec.destination.uris.first().map(EndpointUri::to_string).as_deref());
     match &spec.source.origin {
         Origin::Queue(queue) => add("src-queue", Some(queue.name.as_str())),
-        Origin::Exchange { name, binding_key } => {
+        Origin::Exchange { name, binding_key, .. } => {
             add("src-exchange", Some(name.as_str()));
             add("src-exchange-key", Some(binding_key.as_str()));
         }

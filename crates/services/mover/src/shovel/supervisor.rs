@@ -27,8 +27,8 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::budget::NodeBudget;
-use super::checkpoint::Checkpoint;
-use super::ownership::{Action, Ownership, is_same_definition};
+use super::exchange_queue;
+use super::ownership::{Action, DELETED_KEY, Ownership, is_same_definition};
 use super::task::{self, Exit, ShovelContext};
 
 /// The pause after a metadata command has failed.
@@ -301,14 +301,21 @@ async fn run_shovel(
     stop: watch::Receiver<bool>,
 ) -> Exit {
     let (reason, delay) = match context.map(Arc::new) {
+        Ok(cx) if cx.parameter.value[DELETED_KEY] == true => {
+            tokio::select! {
+                biased;
+                () = stop_requested(stop) => {}
+                () = Box::pin(exchange_queue::delete(&cx)) => {}
+            }
+            return Exit::Stopped;
+        }
         Ok(cx) => {
-            let checkpoint = Checkpoint::new(&cx.gateway.metadata_store.state(), &cx.parameter);
             let run = |position| {
                 let stop = stop_requested(stop.clone());
                 let shovel = task::run(Arc::clone(&cx), status.clone(), position, stop);
                 Box::pin(AssertUnwindSafe(shovel).catch_unwind())
             };
-            if let Ok(exit) = checkpoint.save_during(&cx.gateway, run).await {
+            if let Ok(exit) = cx.checkpoint.save_during(&cx.gateway, run).await {
                 return exit;
             }
             ("internal error; the shovel restarts shortly".to_owned(), PANIC_DELAY)

@@ -15,6 +15,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::budget::ShovelBudget;
+use super::checkpoint::Checkpoint;
 use super::endpoint::{
     Channels, DestinationChannels, DestinationEvent, EndpointResult, Publish, PublishRefusal,
     SourceChannels, SourceCommand, SourceEvent, YIELD_BYTES,
@@ -22,7 +23,7 @@ use super::endpoint::{
 use super::link::{Action, Link};
 use super::rewrite::Rewriter;
 use super::stream::StreamCursor;
-use super::{local, remote};
+use super::{exchange_queue, local, remote};
 
 /// How long a stopping shovel waits for confirms, and then for its endpoints to close.
 const STOP_TIMEOUT: Duration = Duration::from_millis(1400);
@@ -42,6 +43,7 @@ pub(super) struct ShovelContext {
     pub(super) owner: Option<Owner>,
     pub(super) spec: ShovelSpec,
     pub(super) budget: ShovelBudget,
+    pub(super) checkpoint: Checkpoint,
     rewriter: Rewriter,
 }
 
@@ -61,7 +63,8 @@ impl ShovelContext {
         let rewriter = Rewriter::new(&spec, cluster_name, vhost, name, owner.is_none());
         let empty = Message::from_parts("", "", &[0, 0], b"");
         budget.message_overhead += rewriter.apply(&empty, 0).encoded_len() as u64;
-        Ok(Self { gateway, parameter, owner, spec, budget, rewriter })
+        let checkpoint = Checkpoint::new(&gateway.metadata_store.state(), &parameter);
+        Ok(Self { gateway, parameter, owner, spec, budget, checkpoint, rewriter })
     }
 
     /// Each `attempt` takes the next of the alternative URIs.
@@ -70,12 +73,13 @@ impl ShovelContext {
         attempt: usize,
         channels: SourceChannels,
     ) -> EndpointResult {
+        let queue = Box::pin(exchange_queue::prepare(&self, attempt)).await?;
         let spec = &self.spec.source;
         let uri = &spec.uris[attempt % spec.uris.len()];
         let Some(address) = &uri.remote else {
-            return Box::pin(local::run_source(&self, uri, channels)).await;
+            return Box::pin(local::run_source(&self, uri, queue, channels)).await;
         };
-        let serve = |client| remote::serve_source(client, spec, &self.budget, channels);
+        let serve = |client| remote::serve_source(client, spec, queue, &self.budget, channels);
         Box::pin(remote::run(&self, "source", uri, address, serve)).await
     }
 

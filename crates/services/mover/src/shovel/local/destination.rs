@@ -97,7 +97,8 @@ pub(in crate::shovel) async fn run_destination(
 async fn ensure_target(connection: &mut Connection, target: &Target) -> EndpointResult {
     match target {
         Target::Queue { queue, .. } => {
-            ensure_queue(connection, queue).await?;
+            let opened = ensure_queue(connection, queue).await;
+            opened.map_err(|error| failure("open queue", &queue.name, &error))?;
         }
         Target::Exchange { name: Some(name), .. } if !name.is_empty() => {
             let declare = ExchangeDeclare {

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use admin_api::shovels::{EndpointUri, Origin};
+use admin_api::shovels::{EndpointUri, Origin, QueueTarget};
 use amq_protocol_types::{AMQPValue, FieldTable};
 use client_api::request::{
     Binding, Consume, CreditRequest, Delivery, Error, Event, Flow, Outcome, QueueDeclare, Reply,
@@ -14,6 +14,7 @@ use client_api::request::{
 };
 use client_api::session::ClientSession;
 use model::id::{ConsumerId, QueueId, Seq};
+use model::refusal::code;
 use tokio::time::{Instant, sleep_until};
 
 use super::{CHANNEL, Connection, ShovelContext, connect, durable_queue, ensure_queue, failure};
@@ -22,6 +23,7 @@ use crate::shovel::endpoint::{
     EndpointResult, MAX_COMMANDS_PER_BATCH, SourceChannels, SourceCommand, SourceEvent,
     TOUCH_INTERVAL,
 };
+use crate::shovel::exchange_queue::warn_refused;
 use crate::shovel::stream::Position;
 
 /// Credit is given up if its deliveries do not arrive, for example because the queue has failed.
@@ -34,14 +36,23 @@ const CONSUMER_TIMEOUT_MS: i64 = 365 * 24 * 60 * 60 * 1000;
 pub(in crate::shovel) async fn run_source(
     cx: &ShovelContext,
     uri: &EndpointUri,
+    exchange_queue: Option<QueueTarget>,
     channels: SourceChannels,
 ) -> EndpointResult {
     let mut connection = connect(cx, "source", uri).await?;
     let (queue_name, ready) = match &cx.spec.source.origin {
-        Origin::Queue(queue) => (queue.name.clone(), ensure_queue(&mut connection, queue).await?),
-        Origin::Exchange { name, binding_key } => {
-            let queue = bind_exclusive_queue(&mut connection, name, binding_key).await;
-            (queue.map_err(|error| failure("bind a queue to exchange", name, &error))?, 0)
+        Origin::Queue(queue @ QueueTarget { name, .. }) => {
+            let ready = ensure_queue(&mut connection, queue).await;
+            (name.clone(), ready.map_err(|error| failure("open queue", name, &error))?)
+        }
+        Origin::Exchange { name, binding_key, .. } => {
+            let queue = exchange_queue.as_ref();
+            let mut bound = bind_queue(&mut connection, queue, name, binding_key).await;
+            if let (Err(Error { code: code::ACCESS_REFUSED, .. }), Some(queue)) = (&bound, queue) {
+                bound = bind_queue(&mut connection, None, name, binding_key).await;
+                bound = bound.inspect(|_| warn_refused(&queue.name));
+            }
+            bound.map_err(|error| failure("bind a queue to exchange", name, &error))?
         }
     };
     let stream = cx
@@ -79,14 +90,18 @@ pub(in crate::shovel) async fn run_source(
     Ok(())
 }
 
-/// Returns the generated name of the queue.
-async fn bind_exclusive_queue(
+/// Binds `queue`, or else an exclusive one. Returns its name and its number of ready messages.
+async fn bind_queue(
     connection: &mut Connection,
+    queue: Option<&QueueTarget>,
     exchange: &str,
     binding_key: &str,
-) -> Result<String, Error> {
-    let declare = QueueDeclare { durable: false, exclusive: true, ..durable_queue("") };
-    let (queue, _) = connection.declare(declare).await?;
+) -> Result<(String, u64), Error> {
+    let exclusive = QueueDeclare { durable: false, exclusive: true, ..durable_queue("") };
+    let (queue, ready) = match queue {
+        Some(queue) => (queue.name.clone(), ensure_queue(connection, queue).await?),
+        None => connection.declare(exclusive).await?,
+    };
     let binding = Binding {
         channel: CHANNEL,
         source: exchange.to_owned(),
@@ -96,7 +111,7 @@ async fn bind_exclusive_queue(
         arguments: FieldTable::default(),
     };
     connection.call(Request::Bind(binding)).await?;
-    Ok(queue)
+    Ok((queue, ready))
 }
 
 /// A consumer and its queue.

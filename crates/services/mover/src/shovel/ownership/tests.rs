@@ -3,6 +3,7 @@
 use admin_api::shovels::{Position, StoredShovel, StreamPosition};
 use metadata::command::{Command, PutNode};
 use metadata::objects::node::NodeRole;
+use metadata::objects::parameter::GlobalParameter;
 use metadata::objects::vhost::Vhost;
 
 use super::*;
@@ -330,4 +331,32 @@ fn checkpoint_belongs_to_one_revision_and_is_deleted_with_the_shovel() {
     cluster.settle();
     cluster.end_stopping_tasks();
     assert!(cluster.state.lock(&lock_id("/", "s")).is_none());
+}
+
+#[test]
+fn lock_of_a_deleted_shovel_remains_until_a_task_has_deleted_its_queue() {
+    for is_restoring in [false, true] {
+        let (mut cluster, id) = (TestCluster::new(1, 0), lock_id("/", "s"));
+        define_stream_shovel(&mut cluster, 1);
+        let store = |cluster: &mut TestCluster, value| {
+            let (id, token) = (id.clone(), cluster.state.lock(&id).unwrap().token);
+            cluster.apply(Command::Coordinate(CoordinationCommand::Store { id, token, value }));
+        };
+        let queue = ExchangeQueue::new(&cluster.nodes[0].tasks[&id].0, None);
+        store(&mut cluster, queue.to_lock_value());
+        if is_restoring {
+            let marker = GlobalParameter { name: RESTORE_PARAMETER.into(), value: "run".into() };
+            cluster.apply(Command::PutGlobalParameter(marker));
+        }
+        cluster.apply(Command::DeleteVhost { name: "/".into() });
+        cluster.settle();
+        cluster.end_stopping_tasks();
+        if !is_restoring {
+            assert_eq!(cluster.nodes[0].tasks[&id].0.value[DELETED_KEY], true);
+            store(&mut cluster, String::new());
+            cluster.settle();
+            cluster.end_stopping_tasks();
+        }
+        assert!(cluster.task_counts() == [0] && cluster.state.lock(&id).is_none());
+    }
 }

@@ -8,10 +8,10 @@ use std::mem::{replace, take};
 use std::sync::Arc;
 use std::time::Duration;
 
-use admin_api::shovels::{Origin, STREAM_OFFSET, SourceSpec};
+use admin_api::shovels::{Origin, QueueTarget, STREAM_OFFSET, SourceSpec};
 use amq_protocol::protocol::AMQPClass;
 use amq_protocol::protocol::basic::{AMQPMethod as Basic, Cancel, Consume, Qos};
-use amq_protocol::protocol::queue::{AMQPMethod as Queue, Bind, Declare};
+use amq_protocol::protocol::queue::{AMQPMethod as Queue, Bind, Declare, DeclareOk};
 use amq_protocol_types::AMQPValue;
 use amqp_client::{CHANNEL, Client, Delivery, Error, Event, Start};
 use amqp_codec::ack::{self, Settlement};
@@ -26,6 +26,7 @@ use crate::shovel::budget::{Charge, HeldMessage, MemoryRequest, ShovelBudget};
 use crate::shovel::endpoint::{
     MAX_COMMANDS_PER_BATCH, SourceChannels, SourceCommand, SourceEvent, TOUCH_INTERVAL,
 };
+use crate::shovel::exchange_queue::warn_refused;
 use crate::shovel::stream::{OFFSET_REFUSED, Position};
 
 /// Dead-lettering can make the properties larger than a frame, but not by this much.
@@ -43,6 +44,7 @@ const REDELIVERY_TIMEOUT: Duration = Duration::from_secs(5);
 pub(in crate::shovel) async fn serve(
     mut client: Client,
     spec: &SourceSpec,
+    exchange_queue: Option<QueueTarget>,
     budget: &ShovelBudget,
     channels: SourceChannels,
 ) -> Result<(), Error> {
@@ -52,14 +54,17 @@ pub(in crate::shovel) async fn serve(
             let needs_check = spec.may_be_auto_delete && !spec.is_stream();
             (declared, needs_check && !is_permanent(&mut client, queue).await?)
         }
-        Origin::Exchange { name, binding_key } => {
-            let declared =
-                declare(&mut client, Declare { exclusive: true, ..Declare::default() }).await?;
-            let (exchange, routing_key) = (name.as_str().into(), binding_key.as_str().into());
-            let bind =
-                Bind { queue: declared.queue.clone(), exchange, routing_key, ..Bind::default() };
-            client.call(AMQPClass::Queue(Queue::Bind(bind))).await?;
-            (declared, false)
+        Origin::Exchange { name, binding_key, .. } => {
+            let queue = exchange_queue.as_ref();
+            let mut bound = bind_queue(&mut client, queue, name, binding_key).await;
+            if let Err(Error::Closed { code: code::ACCESS_REFUSED, .. }) = bound
+                && let Some(queue) = queue
+            {
+                client.reopen_channel().await?;
+                bound = bind_queue(&mut client, None, name, binding_key).await;
+                bound = bound.inspect(|_| warn_refused(&queue.name));
+            }
+            (bound?, false)
         }
     };
     let source = Source {
@@ -82,6 +87,23 @@ pub(in crate::shovel) async fn serve(
     let ready = declared.message_count.into();
     source.channels.emit(SourceEvent::Opened { ready, stream_id: None });
     source.run().await
+}
+
+/// Binds `queue`, or else an exclusive one.
+async fn bind_queue(
+    client: &mut Client,
+    queue: Option<&QueueTarget>,
+    exchange: &str,
+    binding_key: &str,
+) -> Result<DeclareOk, Error> {
+    let declared = match queue {
+        Some(queue) => ensure_queue(client, queue).await?,
+        None => declare(client, Declare { exclusive: true, ..Declare::default() }).await?,
+    };
+    let (exchange, routing_key) = (exchange.into(), binding_key.into());
+    let bind = Bind { queue: declared.queue.clone(), exchange, routing_key, ..Bind::default() };
+    client.call(AMQPClass::Queue(Queue::Bind(bind))).await?;
+    Ok(declared)
 }
 
 enum Consumer {
@@ -528,7 +550,8 @@ mod tests {
         let (command_tx, commands) = mpsc::unbounded_channel();
         let (events, event_rx) = mpsc::unbounded_channel();
         let channels = Channels { commands, events };
-        let source = tokio::spawn(async move { serve(client, &spec, &budget, channels).await });
+        let source =
+            tokio::spawn(async move { serve(client, &spec, None, &budget, channels).await });
         Fixture { broker, source, commands: command_tx, events: event_rx }
     }
 
