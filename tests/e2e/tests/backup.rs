@@ -1,9 +1,10 @@
 //! `leveretctl backup` and `leveretctl restore`, and the commands of their runbook.
 
+use std::io::Read as _;
 use std::num::NonZeroU32;
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::{fs, thread};
 
@@ -152,6 +153,79 @@ fn cluster_under_load_is_restored_into_one_node() {
         for delivery in &restored[restored.len() - BACKLOG / 4..] {
             assert_eq!((&*delivery.exchange, &*delivery.routing_key), ("events", "key"));
             assert_eq!(delivery.properties, properties());
+        }
+    }
+}
+
+/// Takes a backup, and runs `meanwhile` while it waits in the middle of a queue with a large message.
+fn back_up_around(api: &Api, meanwhile: impl FnOnce()) -> Vec<u8> {
+    let mut backup = Command::new(node::binary().with_file_name("leveretctl"))
+        .args(["backup", "-"])
+        .env("LEVERET_URL", format!("http://{}", api.address))
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut bytes = vec![0; 1 << 20];
+    backup.stdout.as_mut().unwrap().read_exact(&mut bytes).unwrap();
+    meanwhile();
+    let output = backup.wait_with_output().unwrap();
+    let report = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.success() && !report.contains("Warning"), "{report}");
+    [bytes, output.stdout].concat()
+}
+
+#[test]
+fn messages_that_move_during_a_backup_are_restored() {
+    let source = NodeBuilder::new().start();
+    let (api, mut client) = (Api::new(source.http), channel(source.amqp).unwrap());
+    client.confirm_select(1).unwrap();
+    let dead_letter_to = |queue: &str, kind: &str| {
+        table! {
+            "x-queue-type" => kind,
+            "x-dead-letter-exchange" => "",
+            "x-dead-letter-routing-key" => queue,
+        }
+    };
+    // Whichever queue is read first, the jobs of the other move into it behind the backup.
+    let pair = [("work", "retry", "quorum"), ("retry", "work", "classic")];
+    for (queue, other, kind) in pair {
+        client.declare_queue(1, queue, DURABLE, &dead_letter_to(other, kind)).unwrap();
+        for text in [format!("job of {queue}"), format!("moved from {queue}"), "x".repeat(4 << 20)]
+        {
+            client.publish_to_queue(1, queue, text).unwrap();
+        }
+    }
+    assert_eq!(client.collect_confirms(1, 6).unwrap().acked().len(), 6);
+    let bytes = back_up_around(&api, || {
+        client.declare_queue(1, "new", DURABLE, &table! {}).unwrap();
+        for (queue, ..) in pair {
+            let tag = client.await_get_unacked(1, queue).tag;
+            client.reject(1, tag, false).unwrap();
+            assert_eq!(leveretctl(&api, &["move_messages", queue, "new", "--limit", "1"]).code, 0);
+        }
+        for (queue, ..) in pair {
+            until("the job arrives", || client.inspect_queue(1, queue).unwrap().messages == 2);
+        }
+    });
+    let path = source.temp_dir().join("backup");
+    fs::write(&path, bytes).unwrap();
+    for script in ["$CTL restore $BACKUP", "cat $BACKUP | $CTL restore -"] {
+        let target = NodeBuilder::new().start();
+        let output = Command::new("bash")
+            .args(["-c", script])
+            .env("CTL", node::binary().with_file_name("leveretctl"))
+            .env("BACKUP", &path)
+            .env("LEVERET_URL", format!("http://{}", target.http))
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{output:?}");
+        let mut client = channel(target.amqp).unwrap();
+        assert_eq!(drain_texts(&mut client, "new"), ["moved from work", "moved from retry"]);
+        for (queue, other, _) in pair {
+            let texts = drain_texts(&mut client, queue);
+            assert_eq!(texts.iter().filter(|text| text.len() > 100).count(), 1);
+            assert!(texts.last() == Some(&format!("job of {other}")), "{queue}");
         }
     }
 }

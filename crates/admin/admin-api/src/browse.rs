@@ -24,7 +24,8 @@ use serde::{Deserialize, Serialize};
 pub struct BrowseQuery {
     pub queue: QueueId,
     pub cursor: Cursor,
-    /// The page also ends when it reaches [`Page::TARGET_BYTES`], counted before truncation.
+    /// The page also ends when it reaches [`Page::TARGET_BYTES`], counted before truncation. With
+    /// 0, it is empty, and its [`Page::next`] ends at the queue's last sequence number so far.
     pub max_messages: usize,
     /// Truncates bodies to this size, keeping UTF-8 valid.
     pub max_body_bytes: Option<usize>,

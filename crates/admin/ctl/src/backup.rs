@@ -5,6 +5,7 @@ mod offsets;
 mod plan;
 mod restore;
 mod routes;
+mod schedule;
 mod shovels;
 #[cfg(test)]
 #[path = "../../../../tests/strategies/definitions.rs"]
@@ -19,6 +20,7 @@ use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
 use admin_api::browse::{BrowsedMessage, Page, RESTORE_PARAMETER};
+use admin_api::moves::MoveStatus;
 use admin_api::shared_subscriptions::is_transient_group;
 use metadata::object_name::ObjectName;
 use metadata::objects::queue::Queue;
@@ -30,6 +32,8 @@ use serde_json::{Value, json};
 use ureq::http::Method;
 
 use self::file::{Kind, Writer};
+use self::routes::Routes;
+use self::schedule::{Read, Schedule};
 use crate::cli::{BackupCommand, BackupOptions};
 use crate::client::{Response, error_for_status};
 use crate::definitions::STDIO;
@@ -103,13 +107,42 @@ fn write_backup(
     let mut writer = Writer::new(file).map_err(io_error)?;
     writer.write(Kind::Definitions, &snapshot).map_err(io_error)?;
 
-    // A message that moves during the backup is found if its target is read later.
-    let queues = routes::sort_queues(&state);
-    let mut progress = Progress::new("Backing up", queues.len());
+    let mut finished_moves = BTreeSet::new();
+    let mut moves = fetch_moves(cx, &mut finished_moves)?;
+    moves.retain(|status| status.finished_at.is_none());
+    let mut schedule = Schedule::new(Routes::new(state.clone(), moves));
+    let mut progress = Progress::new("Backing up", schedule.due().count());
     let mut unmatched: BTreeSet<&String> = options.skip.iter().collect();
-    let mut unavailable_placements = BTreeSet::new();
-    for queue in queues {
-        progress.begin_queue();
+    let (mut unavailable_placements, mut seen) = (BTreeSet::new(), BTreeSet::new());
+    let (mut restorable, mut missed) = (state.clone(), Vec::new());
+    let mut is_settled = false;
+    loop {
+        let mut next = schedule.next(is_settled);
+        if next.is_none() && !is_settled {
+            let moves = fetch_moves(cx, &mut finished_moves)?;
+            schedule.update(Routes::new(fetch_definitions(cx)?.1, moves));
+            next = schedule.next(false);
+            is_settled = next.is_none();
+        }
+        let Some((queue, first)) = next.or_else(|| schedule.next(true)) else { break };
+        let queue = &*queue;
+        if seen.insert(queue.id) {
+            if state.queue_by_id(queue.id).is_none() {
+                // A delay queue would need its exchange.
+                if queue.delayed_exchange.is_some()
+                    || plan::add_new_queue(&mut restorable, queue).is_err()
+                {
+                    missed.push(format!("{}, which was declared meanwhile", describe(queue)));
+                    schedule.on_read(Read { next: None, has_gaps: false });
+                    continue;
+                }
+                writer
+                    .write(Kind::NewQueue, json!(queue).to_string().as_bytes())
+                    .map_err(io_error)?;
+                progress.queue_count += 1;
+            }
+            progress.begin_queue();
+        }
         writer.write(Kind::Queue, &queue.id.0.to_le_bytes()).map_err(io_error)?;
         let names = [describe(queue), ObjectName::new("vhost", &queue.vhost, None).to_string()];
         let reason = if names.iter().any(|name| options.skip.contains(name)) {
@@ -122,9 +155,8 @@ fn write_backup(
             let placement = (queue.journal.clone(), nodes);
             let may_wait = !unavailable_placements.contains(&placement);
             let mut write = |kind, payload: &[u8]| writer.write(kind, payload).map_err(io_error);
-            let Err(error) = copy_queue(cx, queue, may_wait, &mut progress, &mut write) else {
-                continue;
-            };
+            let read = copy_queue(cx, queue, first, may_wait, &mut progress, &mut write);
+            let Err(error) = read.map(|read| schedule.on_read(read)) else { continue };
             let is_unavailable = matches!(error.exit, Exit::Unavailable | Exit::Timeout);
             // If the node that answers has failed, every remaining queue would be skipped.
             if !(options.skip_unavailable
@@ -143,30 +175,38 @@ fn write_backup(
         };
         writer.write(Kind::Skipped, reason.as_bytes()).map_err(io_error)?;
         progress.skip(queue, &reason);
+        schedule.on_read(Read { next: None, has_gaps: false });
     }
+    missed.extend(schedule.due().map(|queue| describe(queue) + " faster than they were read"));
+    let missed = missed.join("\n");
+    progress.report_missed(&missed);
     for name in unmatched {
         eprintln!("Warning: --skip \"{name}\" matches no durable queue");
     }
-    let checksum = writer.finish().map_err(io_error)?;
+    let checksum = writer.finish(&missed).map_err(io_error)?;
     if file.metadata().map_err(io_error)?.is_file() {
         file.sync_all().map_err(io_error)?;
     }
     Ok((progress, checksum))
 }
 
-/// Passes the frames with the content of a queue to `write`.
+/// Passes the frames with the content of a queue to `write`, from the sequence number `first` on.
 fn copy_queue(
     cx: &mut CommandContext<'_>,
     queue: &Queue,
+    first: u64,
     may_wait: bool,
     progress: &mut Progress,
     write: &mut dyn FnMut(Kind, &[u8]) -> Result<()>,
-) -> Result<()> {
+) -> Result<Read> {
     let fetch = |cx: &CommandContext<'_>, suffix: &str| {
         let path = format!("backup/queues/{}{suffix}", queue.id.0);
         request(cx, &Method::GET, &path, &[], &|| Ok(may_wait))
     };
-    if !queue.kind.capabilities().destructive_reads {
+    // The last sequence number that the queue has used, or that has been read.
+    let (mut end, mut count) = (first.saturating_sub(1), 0);
+    let is_stream = !queue.kind.capabilities().destructive_reads;
+    if is_stream {
         // Read before the messages, so that no offset is ahead of the last message in the backup.
         if let Some(offsets) = fetch(cx, "/offsets")? {
             write(Kind::Offsets, &offsets)?;
@@ -175,12 +215,14 @@ fn copy_queue(
             write(Kind::Time, system_time_ms().to_string().as_bytes())?;
             write(Kind::NextOffset, &next_offset)?;
         }
+    } else if let Some(bytes) = fetch(cx, &format!("?first={0}&last={0}", u64::MAX))? {
+        end = end.max(decode_page(bytes)?.next.map_or(0, |used| used.last));
     }
-    let (mut next, mut extra_passes) = (Some(SeqRange::ALL), 0);
+    let (mut next, mut extra_passes) = (Some(SeqRange { first, ..SeqRange::ALL }), 0);
     while let Some(SeqRange { first, last }) = next {
         let Some(bytes) = fetch(cx, &format!("?first={first}&last={last}"))? else {
             eprintln!("Warning: {} was deleted during the backup", describe(queue));
-            break;
+            return Ok(Read { next: None, has_gaps: !is_stream });
         };
         let mut page = decode_page(bytes)?;
         next = page.next.take();
@@ -193,6 +235,8 @@ fn copy_queue(
                 eprintln!("Warning: {} changes too fast; topics may be missing", describe(queue));
             }
         }
+        end = end.max(page.messages.last().map_or(0, |entry| entry.seq.0));
+        count += page.messages.len() as u64;
         page.messages.retain(|entry| entry.durable);
         if !page.messages.is_empty() {
             if queue.is_internal() {
@@ -202,7 +246,21 @@ fn copy_queue(
         }
         progress.add(cx, queue, &page)?;
     }
-    Ok(())
+    let is_final = is_stream || queue.is_retained_store();
+    let has_gaps = !is_final && first.saturating_sub(1) + count < end;
+    Ok(Read { next: (!is_final).then_some(end + 1), has_gaps })
+}
+
+/// Returns the moves that are not in `finished`, and adds those that have finished to it.
+fn fetch_moves(
+    cx: &CommandContext<'_>,
+    finished: &mut BTreeSet<String>,
+) -> Result<Vec<MoveStatus>> {
+    let body = request(cx, &Method::GET, "moves", &[], &|| Ok(true))?.unwrap_or_default();
+    let mut moves: Vec<MoveStatus> =
+        serde_json::from_slice(&body).map_err(|error| CommandError::data(error.to_string()))?;
+    moves.retain(|status| status.finished_at.is_none() || finished.insert(status.id.clone()));
+    Ok(moves)
 }
 
 /// Whether a backup contains `queue`.
@@ -280,9 +338,10 @@ struct Progress {
     queue_count: usize,
     current_queue: usize,
     totals: Totals,
-    /// The queues whose messages the backup has left out, and how many of them were unavailable.
+    /// The queues whose messages the backup has left out.
     skipped: usize,
-    unavailable: usize,
+    /// Whether it may lack messages that nobody asked to leave out.
+    is_incomplete: bool,
     report_at: Instant,
 }
 
@@ -295,7 +354,7 @@ impl Progress {
             current_queue: 0,
             totals,
             skipped: 0,
-            unavailable: 0,
+            is_incomplete: false,
             report_at,
         }
     }
@@ -307,9 +366,17 @@ impl Progress {
     /// Reports a [`Kind::Skipped`] frame.
     fn skip(&mut self, queue: &Queue, error: &str) {
         self.skipped += 1;
-        self.unavailable += usize::from(!error.is_empty());
+        self.is_incomplete |= !error.is_empty();
         let reason = if error.is_empty() { "it was named in --skip" } else { error };
         eprintln!("Warning: the backup lacks messages of {}: {reason}", describe(queue));
+    }
+
+    /// Reports the lines of a [`Kind::End`] frame.
+    fn report_missed(&mut self, lines: &str) {
+        for line in lines.lines() {
+            self.is_incomplete = true;
+            eprintln!("Warning: the backup may lack messages that moved to {line}");
+        }
     }
 
     fn add(&mut self, cx: &mut CommandContext<'_>, queue: &Queue, page: &Page) -> Result<()> {
@@ -327,7 +394,7 @@ impl Progress {
         ))
     }
 
-    /// Fails with [`Exit::Incomplete`] afterwards if a queue was unavailable.
+    /// Fails with [`Exit::Incomplete`] afterwards if the backup may lack messages.
     fn print_summary(&self, cx: &mut CommandContext<'_>, checksum: u32) -> Result<()> {
         cx.print_pairs(&[
             ("queues", json!(self.queue_count)),
@@ -336,14 +403,11 @@ impl Progress {
             ("message_bytes", json!(self.totals.bytes)),
             ("checksum", json!(format!("{checksum:08x}"))),
         ])?;
-        if self.unavailable == 0 {
+        if !self.is_incomplete {
             return Ok(());
         }
-        let reason = format!(
-            "the command has finished, but the backup lacks messages of the queues named above, \
-             {} of which were unavailable",
-            self.unavailable
-        );
+        let reason = "the command has finished, but the backup is incomplete; read the warnings \
+            above, and keep the last complete backup";
         Err(CommandError::new(Exit::Incomplete, reason))
     }
 }

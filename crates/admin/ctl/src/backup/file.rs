@@ -1,7 +1,7 @@
 //! The framing of a backup file.
 //!
 //! ```text
-//! file    = "LVBACKUP" · version u8 · definitions · (queue · content*)* · end
+//! file    = "LVBACKUP" · version u8 · definitions · (new queue? · queue · content*)* · end
 //! content = time | next offset | offsets | page | skipped
 //! frame   = kind u8 · length u32 · !length u32 · payload · checksum u32
 //! ```
@@ -13,8 +13,9 @@
 use std::io::{self, Read, Seek, Write};
 
 const MAGIC: &[u8; 8] = b"LVBACKUP";
-/// Version 1 has no time, next offset and skipped frames.
-const VERSION: u8 = 2;
+/// Version 1 has no time, next offset and skipped frames. Version 2 has each queue once, and no new
+/// queues.
+const VERSION: u8 = 3;
 /// The size of a frame without its payload.
 const FRAME_OVERHEAD: u64 = 13;
 
@@ -23,11 +24,11 @@ const FRAME_OVERHEAD: u64 = 13;
 pub(super) enum Kind {
     /// A snapshot of the metadata.
     Definitions = 1,
-    /// The ID of the queue to which the following pages belong.
+    /// The ID of the queue to which the following pages belong. They continue any earlier ones.
     Queue = 2,
     /// An encoded page of messages.
     Page = 3,
-    /// Marks the backup as complete.
+    /// Ends the backup. Has a line for each queue that may lack messages which moved meanwhile.
     End = 4,
     /// The tracked consumer offsets of a stream.
     Offsets = 5,
@@ -37,6 +38,8 @@ pub(super) enum Kind {
     NextOffset = 7,
     /// The queue's remaining messages were left out: the error, or empty if by request.
     Skipped = 8,
+    /// The record of a queue that was declared after the definitions were read, in JSON.
+    NewQueue = 9,
 }
 
 fn extend_checksum(checksum: u32, kind: u8, payload: &[u8]) -> u32 {
@@ -69,8 +72,8 @@ impl<W: Write> Writer<W> {
     }
 
     /// Writes the last frame and returns the checksum of the backup.
-    pub(super) fn finish(mut self) -> io::Result<u32> {
-        self.write(Kind::End, &[])?;
+    pub(super) fn finish(mut self, missed: &str) -> io::Result<u32> {
+        self.write(Kind::End, missed.as_bytes())?;
         Ok(self.checksum)
     }
 }
@@ -131,8 +134,8 @@ impl<R: Read> Reader<R> {
         self.input.by_ref().take(length.into()).read_to_end(&mut payload)?;
         let checksum = u32::from_le_bytes(self.read_array()?);
         let kinds = [Kind::Definitions, Kind::Queue, Kind::Page, Kind::End, Kind::Offsets];
-        let mut kinds = kinds.into_iter().chain([Kind::Time, Kind::NextOffset, Kind::Skipped]);
-        let kind = kinds.find(|kind| *kind as u8 == code);
+        let newer = [Kind::Time, Kind::NextOffset, Kind::Skipped, Kind::NewQueue];
+        let kind = kinds.into_iter().chain(newer).find(|kind| *kind as u8 == code);
         let kind = kind.ok_or_else(|| self.damage_error())?;
         if checksum != extend_checksum(self.position.checksum, code, &payload)
             || (kind == Kind::End && self.input.read(&mut [0])? != 0)
@@ -177,14 +180,17 @@ mod tests {
         for kind in [Kind::Definitions, Kind::Queue, Kind::Page, Kind::Page, Kind::Offsets] {
             writer.write(kind, b"data").unwrap();
         }
-        let checksum = writer.finish().unwrap();
+        let checksum = writer.finish("").unwrap();
         assert_eq!(verify(&bytes).unwrap(), checksum);
         verify(&[&bytes[..], &[0]].concat()).unwrap_err();
         for start in 0..bytes.len() {
             for bit in 0..8 {
                 let mut damaged = bytes.clone();
                 damaged[start] ^= 1 << bit;
-                verify(&damaged).unwrap_err();
+                // Every version is read alike.
+                let is_older_version =
+                    start == MAGIC.len() && (1..VERSION).contains(&damaged[start]);
+                assert_eq!(verify(&damaged).is_ok(), is_older_version);
             }
             for end in start + 1..=bytes.len() {
                 verify(&[&bytes[..start], &bytes[end..]].concat()).unwrap_err();

@@ -337,7 +337,15 @@ fn required_objects(command: &Command) -> Vec<String> {
     objects.iter().map(ToString::to_string).collect()
 }
 
-fn declare_queue(queue: &Queue) -> Command {
+/// Adds a queue that was declared during a backup to its `definitions`, unless they have that name.
+pub(super) fn add_new_queue(definitions: &mut State, queue: &Queue) -> Result<()> {
+    if definitions.queue(&queue.vhost, &queue.name).is_none() {
+        definitions.apply(declare_queue(queue)).map_err(|error| CommandError::data(error.text))?;
+    }
+    Ok(())
+}
+
+pub(super) fn declare_queue(queue: &Queue) -> Command {
     let arguments = deduplication::without_invalid_arguments(&queue.arguments, queue.kind);
     let mut arguments = scheduling::without_invalid_arguments(&arguments, queue.kind);
     arguments.insert("x-queue-type".into(), AMQPValue::LongString(queue.kind.as_str().into()));

@@ -4,7 +4,7 @@
 //! as soon as it is verified. The restore is then unfinished until the last check has passed.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::sync::Arc;
 use std::thread;
@@ -27,7 +27,7 @@ use ureq::http::Method;
 
 use super::file::{Kind, Position, Reader};
 use super::offsets::StreamEnd;
-use super::plan::Plan;
+use super::plan::{Plan, add_new_queue, declare_queue};
 use super::routes::find_targets;
 use super::{
     Progress, Totals, decode_page, describe, fetch_definitions, is_saved, offsets, open_stdio,
@@ -68,8 +68,8 @@ pub(super) struct Backup {
 /// What a backup contains for one queue.
 pub(super) struct SavedQueue {
     queue: Arc<Queue>,
-    /// The first frame of its content.
-    position: Position,
+    /// The first frame of each part of its content.
+    positions: Vec<Position>,
     ready: Totals,
     dead: Totals,
     /// The request bodies that restore the tracked offsets of a stream.
@@ -145,7 +145,7 @@ pub(super) fn run(cx: &mut CommandContext<'_>, options: &RestoreOptions) -> Resu
 /// Returns the next frame of the current queue, or `None` at its end.
 fn read_content(reader: &mut Reader<File>) -> Result<Option<(Kind, Vec<u8>)>> {
     let frame = reader.read().map_err(invalid)?;
-    if matches!(frame.0, Kind::Definitions | Kind::Queue | Kind::End) {
+    if matches!(frame.0, Kind::Definitions | Kind::NewQueue | Kind::Queue | Kind::End) {
         reader.unread = Some(frame);
         return Ok(None);
     }
@@ -165,15 +165,17 @@ fn parse_number(payload: &[u8]) -> Result<u64> {
     serde_json::from_slice(payload).map_err(invalid)
 }
 
+/// Adds one part of a queue's content to `saved`.
 fn verify_queue(
     cx: &mut CommandContext<'_>,
     reader: &mut Reader<File>,
-    queue: &Arc<Queue>,
+    saved: &mut SavedQueue,
     progress: &mut Progress,
     mut send: impl FnMut(&CommandContext<'_>, &Page) -> Result<bool>,
-) -> Result<SavedQueue> {
-    let (position, mut ready, mut dead) = (reader.position, Totals::default(), Totals::default());
-    let (mut tracked, mut end, mut stream_bytes) = (b"{}".to_vec(), StreamEnd::default(), 0);
+) -> Result<()> {
+    let SavedQueue { queue, positions, ready, dead, offsets, end, stream_bytes } = saved;
+    positions.push(reader.position);
+    let mut tracked = b"{}".to_vec();
     let is_stream = !queue.kind.capabilities().destructive_reads;
     while let Some((kind, payload)) = read_content(reader)? {
         match kind {
@@ -183,7 +185,7 @@ fn verify_queue(
                 dead.add(page.messages.iter().filter(|entry| entry.state.is_dead_letter()));
                 for entry in page.messages.iter().filter(|_| is_stream) {
                     end.next_offset = end.next_offset.max(entry.seq.0.saturating_add(1));
-                    stream_bytes += restored_len(&entry.message) as u64;
+                    *stream_bytes += restored_len(&entry.message) as u64;
                 }
                 keep_due_times(queue, &mut page, end.read_at_ms);
                 send(cx, &page)?;
@@ -193,11 +195,11 @@ fn verify_queue(
             Kind::Time => end.read_at_ms = Some(parse_number(&payload)?),
             Kind::NextOffset => end.next_offset = parse_number(&payload)?,
             Kind::Skipped => progress.skip(queue, &String::from_utf8_lossy(&payload)),
-            Kind::Definitions | Kind::Queue | Kind::End => {}
+            Kind::Definitions | Kind::NewQueue | Kind::Queue | Kind::End => {}
         }
     }
-    let (queue, offsets) = (Arc::clone(queue), offsets::to_requests(&tracked, end.next_offset)?);
-    Ok(SavedQueue { queue, position, ready, dead, offsets, end, stream_bytes })
+    *offsets = offsets::to_requests(&tracked, end.next_offset)?;
+    Ok(())
 }
 
 /// Warns about the queues that would drop messages. Returns [`Backup::incoming`], and whether
@@ -252,32 +254,58 @@ impl Backup {
         accept_message_loss: bool,
         mut restore: Option<&mut Restore>,
     ) -> Result<Progress> {
-        let (reader, source, definitions) = (&mut self.reader, &self.source, &self.definitions);
+        let Self { reader, source, definitions, queues, .. } = self;
+        let key = |queue: &Queue| queue.id.0.to_le_bytes().to_vec();
         let durable = source.all_queues().filter(|queue| is_saved(source, queue));
-        let mut unseen: BTreeMap<Vec<u8>, Arc<Queue>> =
-            durable.map(|queue| (queue.id.0.to_le_bytes().to_vec(), Arc::clone(queue))).collect();
+        let mut known: BTreeMap<_, _> = durable.map(|it| (key(it), Arc::clone(it))).collect();
+        let mut unseen: BTreeSet<Vec<u8>> = known.keys().cloned().collect();
+        let mut indexes = BTreeMap::new();
         let action = if restore.is_some() { "Restoring" } else { "Verifying" };
         let mut progress = Progress::new(action, definitions.all_queues().count());
         let mut frame = reader.read().map_err(invalid)?;
-        while frame.0 == Kind::Queue
-            && let Some(queue) = unseen.remove(&frame.1)
-        {
+        loop {
+            if frame.0 == Kind::NewQueue {
+                let queue: Queue = serde_json::from_slice(&frame.1).map_err(invalid)?;
+                let is_new = source.queue(&queue.vhost, &queue.name).is_none();
+                if is_new && definitions.vhost(&queue.vhost).is_some() {
+                    add_new_queue(source, &queue).and(add_new_queue(definitions, &queue))?;
+                    restore.iter().try_for_each(|it| it.apply(cx, &[declare_queue(&queue)]))?;
+                    progress.queue_count += 1;
+                }
+                known.insert(key(&queue), Arc::new(queue));
+                frame = reader.read().map_err(invalid)?;
+            }
+            let Some(queue) = known.get(&frame.1).filter(|_| frame.0 == Kind::Queue) else { break };
+            unseen.remove(&frame.1);
             let name_queue = |error: CommandError| {
-                CommandError::new(error.exit, format!("{}: {}", describe(&queue), error.reason))
+                CommandError::new(error.exit, format!("{}: {}", describe(queue), error.reason))
             };
             if let Some(restored) = definitions.queue(&queue.vhost, &queue.name) {
-                progress.begin_queue();
+                let index = *indexes.entry(restored.id).or_insert_with(|| {
+                    progress.begin_queue();
+                    let (positions, ready, dead, offsets, end, stream_bytes) = Default::default();
+                    let queue = Arc::clone(restored);
+                    queues.push(SavedQueue {
+                        queue,
+                        positions,
+                        ready,
+                        dead,
+                        offsets,
+                        end,
+                        stream_bytes,
+                    });
+                    queues.len() - 1
+                });
                 let ttl = queue_ttl(definitions, restored);
                 let send = |cx: &CommandContext<'_>, page: &Page| match &mut restore {
                     Some(restore) => restore.send_page(cx, restored, ttl, page),
                     None => Ok(true),
                 };
-                let saved =
-                    verify_queue(cx, reader, restored, &mut progress, send).map_err(name_queue)?;
+                let saved = &mut queues[index];
+                verify_queue(cx, reader, saved, &mut progress, send).map_err(name_queue)?;
                 if let Some(restore) = &restore {
-                    restore.send_offsets(cx, &saved)?;
+                    restore.send_offsets(cx, saved)?;
                 }
-                self.queues.push(saved);
             } else {
                 while read_content(reader).map_err(name_queue)?.is_some() {}
             }
@@ -286,7 +314,8 @@ impl Backup {
         if frame.0 != Kind::End || !unseen.is_empty() {
             return Err(invalid(reader.damage_error()));
         }
-        let (incoming, is_lossy) = predict_losses(definitions, &self.queues);
+        progress.report_missed(&String::from_utf8_lossy(&frame.1));
+        let (incoming, is_lossy) = predict_losses(definitions, queues);
         if is_lossy && !accept_message_loss {
             let outcome = if restore.is_some() { "" } else { "; nothing was changed" };
             return Err(CommandError::data(format!(
@@ -304,16 +333,18 @@ impl Backup {
         index: usize,
         mut send: impl FnMut(&Page) -> Result<bool>,
     ) -> Result<()> {
-        self.reader.seek(self.queues[index].position)?;
         let mut read_at_ms = None;
-        while let Some((kind, payload)) = read_content(&mut self.reader)? {
-            if kind == Kind::Time {
-                read_at_ms = Some(parse_number(&payload)?);
-            } else if kind == Kind::Page {
-                let mut page = decode_page(payload)?;
-                keep_due_times(&self.queues[index].queue, &mut page, read_at_ms);
-                if !send(&page)? {
-                    break;
+        for position in &self.queues[index].positions {
+            self.reader.seek(*position)?;
+            while let Some((kind, payload)) = read_content(&mut self.reader)? {
+                if kind == Kind::Time {
+                    read_at_ms = Some(parse_number(&payload)?);
+                } else if kind == Kind::Page {
+                    let mut page = decode_page(payload)?;
+                    keep_due_times(&self.queues[index].queue, &mut page, read_at_ms);
+                    if !send(&page)? {
+                        return Ok(());
+                    }
                 }
             }
         }
@@ -594,7 +625,9 @@ impl Restore {
         let mut expired = Vec::new();
         let (_, target) = fetch_definitions(cx)?;
         for SavedQueue { queue, dead, .. } in &backup.queues {
-            let created = created.queue(&queue.vhost, &queue.name);
+            // A pipe can declare a queue later.
+            let created =
+                [created, &target].into_iter().find_map(|it| it.queue(&queue.vhost, &queue.name));
             if created.is_some_and(|queue| target.queue_by_id(queue.id).is_some()) {
                 continue;
             }

@@ -1,4 +1,5 @@
 use admin_api::browse::{BrowsedMessage, MessageState, Page};
+use admin_api::moves::MoveStatus;
 use admin_api::shovels::{Owner, Position, StoredShovel, StreamPosition};
 use amq_protocol_types::{AMQPValue, FieldTable};
 use amqp_codec::properties::Properties;
@@ -6,6 +7,7 @@ use bytes::BytesMut;
 use clap::Parser as _;
 use metadata::boot::{self, DefaultUser};
 use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers};
+use metadata::coordination::CoordinationCommand;
 use metadata::objects::binding::{Binding, Destination};
 use metadata::objects::parameter::Parameter;
 use metadata::objects::policy::{ApplyTo, Policy};
@@ -24,7 +26,8 @@ use tempfile::NamedTempFile;
 use super::file::{Kind, Writer};
 use super::plan::Plan;
 use super::restore::Backup;
-use super::routes::{find_targets, sort_queues};
+use super::routes::{Routes, find_targets};
+use super::schedule::{MAX_READS, Read, Schedule};
 use super::strategies;
 use crate::cli::{self, Arguments, BackupCommand};
 use crate::client::Client;
@@ -101,8 +104,114 @@ fn delayed_state(target_dead_letter_exchange: Option<&str>) -> State {
     state
 }
 
-fn backup_order(state: &State) -> Vec<&str> {
-    sort_queues(state).into_iter().map(|queue| &*queue.name).collect()
+fn routes(state: &State) -> Routes {
+    Routes::new(state.clone(), Vec::new())
+}
+
+fn backup_order(state: &State) -> Vec<String> {
+    routes(state).sort_queues().into_iter().map(|queue| queue.name.to_string()).collect()
+}
+
+/// Declares a queue that dead-letters to `exchange` with `key`.
+fn declare_source(name: &str, exchange: &str, key: &str) -> Command {
+    let Command::DeclareQueue(mut queue) = declare_queue(name, Some(exchange)) else {
+        unreachable!()
+    };
+    queue.arguments.insert("x-dead-letter-routing-key".into(), AMQPValue::LongString(key.into()));
+    Command::DeclareQueue(queue)
+}
+
+/// Reads until no queue is due, and returns the names. The `busy` queues always have gaps.
+fn read_due(schedule: &mut Schedule, busy: &[&str]) -> Vec<String> {
+    let mut names = Vec::new();
+    while let Some((queue, first)) = schedule.next(true) {
+        schedule.on_read(Read { next: Some(first + 1), has_gaps: busy.contains(&&*queue.name) });
+        names.push(queue.name.to_string());
+    }
+    names
+}
+
+#[test]
+fn retry_loop_settles_unless_all_its_queues_keep_having_gaps() {
+    let mut state = empty_state();
+    apply(&mut state, [declare_source("a", "", "b"), declare_source("b", "", "a")]);
+    for (busy, reads) in [(&[][..], 2..=2), (&["a"], 2..=3), (&["b"], 2..=3)] {
+        let mut schedule = Schedule::new(routes(&state));
+        let names = read_due(&mut schedule, busy);
+        assert!(reads.contains(&names.len()) && !busy.contains(&&*names[names.len() - 1]));
+        assert_eq!(schedule.due().count(), 0);
+    }
+    let mut schedule = Schedule::new(routes(&state));
+    assert_eq!(read_due(&mut schedule, &["a", "b"]).len(), 2 * MAX_READS as usize);
+    assert_eq!(schedule.due().count(), 1);
+}
+
+#[test]
+fn dead_letters_with_another_topic_form_no_cycle() {
+    let bind = |queue: &str, key: &str| {
+        Command::Bind(Binding {
+            vhost: "/".into(),
+            source: "amq.topic".into(),
+            destination: Destination::Queue(queue.into()),
+            routing_key: key.into(),
+            arguments: FieldTable::default(),
+        })
+    };
+    let mut state = empty_state();
+    apply(&mut state, [declare_source("work", "amq.topic", "dead.a"), declare_queue("dead", None)]);
+    apply(&mut state, [bind("work", "jobs.*"), bind("dead", "dead.#")]);
+    assert_eq!(read_due(&mut Schedule::new(routes(&state)), &["work", "dead"]), ["work", "dead"]);
+}
+
+#[test]
+fn gaps_are_followed_along_routes_that_appear_during_the_backup() {
+    let mut state = empty_state();
+    apply(&mut state, ["a", "b", "c"].map(|name| declare_queue(name, None)));
+    let after = |command: Command| {
+        let mut state = state.clone();
+        apply(&mut state, [command]);
+        routes(&state)
+    };
+    let moved = |source: &str, destination: Option<&str>| {
+        let (vhost, source, replay) = ("/".into(), source.into(), destination.is_none());
+        let destination = destination.map(Into::into);
+        let status = MoveStatus { vhost, source, destination, replay, ..MoveStatus::default() };
+        Routes::new(state.clone(), vec![status])
+    };
+    let store =
+        DeclareQueue::privileged("/".into(), "amq.set-aside".into(), table(None), "u".into());
+    let lock = CoordinationCommand::Acquire {
+        id: "s".into(),
+        node: 0,
+        boot: 1,
+        attempt: 1,
+        lease_ms: 1000,
+    };
+    for (later, expected) in [
+        (after(declare_queue("unrelated", None)), &[][..]),
+        (after(Command::DeclareQueue(store)), &["amq.set-aside"]),
+        (moved("a", Some("b")), &["b"]),
+        (moved("c", Some("b")), &[]),
+        (moved("a", None), &["a", "b", "c"]),
+        (after(Command::Coordinate(lock)), &["a", "b", "c"]),
+    ] {
+        let mut schedule = Schedule::new(routes(&state));
+        read_due(&mut schedule, &["a"]);
+        schedule.update(later);
+        let mut names = read_due(&mut schedule, &[]);
+        names.sort();
+        assert_eq!(names, expected);
+    }
+}
+
+#[test]
+fn verification_reports_messages_that_the_backup_may_have_missed() {
+    let (file, mut snapshot) = (NamedTempFile::new().unwrap(), BytesMut::new());
+    dump::write(&empty_state(), &mut snapshot);
+    let mut writer = Writer::new(file.as_file()).unwrap();
+    writer.write(Kind::Definitions, &snapshot).unwrap();
+    writer.finish("queue 'q' in vhost '/' faster than they were read").unwrap();
+    assert_eq!(verify_only(&file, &[]).0, Exit::Incomplete);
 }
 
 #[test]
@@ -137,7 +246,7 @@ fn shared_subscription_keeps_only_members_that_are_restored() {
     apply(&mut source, [Command::DeclareQueue(DeclareQueue { durable: false, ..clean })]);
     apply(&mut source, ["a", "b", "clean"].map(|member| membership(mixed, member)));
     apply(&mut source, [membership(transient, "clean")]);
-    assert!(!backup_order(&source).contains(&transient));
+    assert!(!backup_order(&source).contains(&transient.to_owned()));
     let mut target = empty_state();
     // The second pass is a restart.
     for _ in 0..2 {
@@ -303,13 +412,13 @@ fn write_backup(state: &State, content: impl Fn(&str) -> Frames) -> NamedTempFil
     dump::write(state, &mut snapshot);
     let mut writer = Writer::new(file.as_file()).unwrap();
     writer.write(Kind::Definitions, &snapshot).unwrap();
-    for queue in sort_queues(state) {
+    for queue in routes(state).sort_queues() {
         writer.write(Kind::Queue, &queue.id.0.to_le_bytes()).unwrap();
         for (kind, payload) in content(&queue.name) {
             writer.write(kind, &payload).unwrap();
         }
     }
-    writer.finish().unwrap();
+    writer.finish("").unwrap();
     file
 }
 

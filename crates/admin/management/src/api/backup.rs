@@ -83,8 +83,9 @@ async fn read_messages(cx: RequestContext) -> ApiResult {
     tracing::info!(target: "audit", by = cx.actor.as_str(), queue_id = queue.0, first, "read messages");
     let memory = cx.memory.pool.reserve(2 * Page::TARGET_BYTES as u64).await;
     let cursor = Cursor::Range(SeqRange { first, last });
-    let query =
-        BrowseQuery { queue, cursor, max_messages: MAX_PAGE_MESSAGES, max_body_bytes: None };
+    // No message has that number. The backup asks for it to learn the last one that is used.
+    let max_messages = if first == u64::MAX { 0 } else { MAX_PAGE_MESSAGES };
+    let query = BrowseQuery { queue, cursor, max_messages, max_body_bytes: None };
     let page = cx.node.browse(query).await;
     Ok(respond(page.map_err(|error| ApiError::unavailable(error.to_string()))?.encode(), memory))
 }

@@ -14,6 +14,11 @@ use crate::state::State;
 use crate::store::record::Record;
 
 impl State {
+    /// The last fencing token of any lock, including those that have been removed.
+    pub fn last_token(&self) -> u64 {
+        self.last_token
+    }
+
     /// Minimum lease duration.
     pub const MIN_LEASE_MS: u64 = 200;
 

@@ -147,8 +147,10 @@ pub(super) async fn browse_local(node: &Node, mut query: BrowseQuery) -> LocalPa
     let (mut failed_seq, mut attempts) = (None, 0);
     loop {
         let batch = read_batch(node, &queue, query, free_bytes).await.ok_or_else(not_serving)?;
-        if batch.entries.is_empty() {
-            return Ok((Page { messages, next: None }, memory));
+        if query.max_messages == 0 || batch.entries.is_empty() {
+            let used = SeqRange { last: batch.last_seq.0, ..SeqRange::ALL };
+            let next = (query.max_messages == 0).then_some(used);
+            return Ok((Page { messages, next }, memory));
         }
         for entry in batch.entries {
             let seq = entry.seq.0;
