@@ -58,9 +58,9 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &PolicyCommand) -> R
             cx.print_info(&format!("Restarting shovel '{name}' in vhost '{vhost}' ..."))?;
             cx.client.delete(path!("shovels/vhost/{}/{}/restart", vhost, name))
         }
-        PolicyCommand::DeleteShovel { name } => {
-            cx.print_info(&format!("Deleting shovel '{name}' in vhost '{vhost}' ..."))?;
-            cx.client.delete(path!("shovels/vhost/{}/{}", vhost, name))
+        PolicyCommand::DeleteShovel { name, loss } => {
+            let info = format!("Deleting shovel '{name}' in vhost '{vhost}' ...");
+            loss.delete(cx, &info, path!("shovels/vhost/{}/{}", vhost, name))
         }
         PolicyCommand::ListGlobalParameters => {
             cx.print_info("Listing global runtime parameters ...")?;

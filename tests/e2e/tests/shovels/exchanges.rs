@@ -48,6 +48,11 @@ fn backlog_survives_restarts_and_edits_and_goes_with_the_shovel() {
         put_exchange_shovel(&api, &uri, "invoices");
         assert_eq!(await_binding(&source_api, "invoices"), queue);
         send("invoices", 30..40);
+        for path in [PARAMETER, "shovels/vhost/%2F/s"] {
+            let loss = &api.delete(&format!("loss/{path}")).json()["queues"][0];
+            assert_eq!((&loss["name"], &loss["may_lose_more"]), (&json!(queue), &json!(is_remote)));
+            assert_eq!(loss["messages"], if is_remote { 0 } else { 40 });
+        }
         let mut client = channel(near.amqp).unwrap();
         declare(&mut client, "destination");
         take_exactly(&mut client, "destination", 0..40);

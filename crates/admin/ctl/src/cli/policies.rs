@@ -74,10 +74,12 @@ pub enum PolicyCommand {
         /// Shovel name.
         name: String,
     },
-    /// Deletes a shovel.
+    /// Deletes a shovel, and its backlog if the source is an exchange.
     DeleteShovel {
         /// Shovel name.
         name: String,
+        #[command(flatten)]
+        loss: LossOptions,
     },
     /// Lists runtime parameters of the cluster.
     ListGlobalParameters,

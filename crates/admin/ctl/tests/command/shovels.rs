@@ -22,10 +22,10 @@ fn shovel_status_shows_endpoints_and_reason() {
 #[test]
 fn restart_and_delete_fail_for_an_unknown_shovel() {
     for (command, suffix) in [("restart_shovel", "/restart"), ("delete_shovel", "")] {
-        let (exit, _, _, requests) = run_ctl(&[command, "a/b"], &[(204, "")]);
+        let (exit, _, _, requests) = run_ctl(&["-q", command, "a/b"], &[(204, "")]);
         assert_eq!(exit, Exit::Success);
         assert_eq!(requests, [format!("DELETE /api/shovels/vhost/%2F/a%2Fb{suffix}")]);
-        let (exit, ..) = run_ctl(&[command, "s"], &[(404, "{}")]);
+        let (exit, ..) = run_ctl(&["-q", command, "s"], &[(404, "{}")]);
         assert_eq!(exit, Exit::Data);
     }
 }

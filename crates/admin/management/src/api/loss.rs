@@ -11,6 +11,7 @@
 use std::cmp::Reverse;
 
 use admin_api::body::loss::{Loss, QueueLoss};
+use admin_api::shovels::{COMPONENT as SHOVEL, ExchangeQueue, ShovelSpec};
 use admin_api::stats_query::StatsQuery;
 use admin_api::view::queue::{QueueState, QueueStats};
 use metadata::command::Command;
@@ -37,6 +38,8 @@ pub(super) enum Removal {
     Queue,
     /// The pending and due messages of a delayed exchange.
     Exchange,
+    /// The queue of a shovel from an exchange. Also as a parameter.
+    Shovel,
     Vhost,
     SetPolicy,
     DeletePolicy,
@@ -134,6 +137,10 @@ async fn assess(cx: &RequestContext, removal: Removal) -> ApiResult<Assessment> 
     let value = cx.param("component").and(cx.body.get("value")).and_then(Value::as_object);
     let policy = || policies::parse(value.unwrap_or(&cx.body), vhost, name);
     let commands = match removal {
+        Removal::Shovel => return Ok(of_shovel(cx, vhost, name).await),
+        Removal::DeleteOperatorPolicy if cx.param("component") == Some(SHOVEL) => {
+            return Ok(of_shovel(cx, vhost, name).await);
+        }
         _ if cx.param("component").is_some_and(|it| it != "operator_policy") => Vec::new(),
         Removal::Purge => {
             let queue = queues::find(cx, vhost, name)?;
@@ -187,6 +194,21 @@ async fn assess(cx: &RequestContext, removal: Removal) -> ApiResult<Assessment> 
 async fn of_queue(cx: &RequestContext, queue: &Queue, loss: fn(&QueueStats) -> u64) -> Assessment {
     let identity = identify(cx, queue).await;
     Assessment { identity, ..count(cx, vec![queue], |_, stats| exactly(stats.map(loss))).await }
+}
+
+async fn of_shovel(cx: &RequestContext, vhost: &str, name: &str) -> Assessment {
+    let shovel = cx.state.parameter(SHOVEL, vhost, name);
+    let saved = shovel.and_then(|shovel| ExchangeQueue::load(&cx.state, shovel));
+    let Some(ExchangeQueue { name, shovel }) = saved else { return Assessment::default() };
+    let spec = ShovelSpec::parse(&shovel.name, &shovel.value["definition"]);
+    let Ok(uri) = spec.map(|mut spec| spec.source.uris.remove(0)) else { return <_>::default() };
+    // The URI may name a virtual host whose queues the user must not count.
+    if uri.remote.is_some() || !cx.can_view_vhost(&uri.vhost) {
+        let unknown = QueueLoss { vhost: uri.vhost, name, messages: 0, may_lose_more: true };
+        return Assessment { queues: vec![unknown], ..Assessment::default() };
+    }
+    let queues = cx.state.queue(&uri.vhost, &name).map(AsRef::as_ref).into_iter().collect();
+    count(cx, queues, |_, stats| exactly(stats.map(QueueStats::messages))).await
 }
 
 fn exactly(messages: Option<u64>) -> (u64, bool) {

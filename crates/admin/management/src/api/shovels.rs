@@ -19,6 +19,7 @@ use tokio::sync::OnceCell;
 
 use super::access::Access;
 use super::context::RequestContext;
+use super::loss::Removal;
 use super::parameters;
 use super::router::{Route, handler};
 use crate::clock::now_ms;
@@ -32,7 +33,7 @@ pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::MonitoringOrPolicymaker, handler!(list)).alias("/shovels/{vhost}"),
         Route::new(Access::MonitoringOrPolicymaker, handler!(get)),
-        Route::new(Access::VhostPolicymaker, handler!(delete)),
+        Route::new(Access::VhostPolicymaker, handler!(delete)).removes(Removal::Shovel),
         Route::new(Access::VhostPolicymaker, handler!(restart)),
     ]
 }
@@ -91,7 +92,8 @@ async fn get(cx: RequestContext) -> ApiResult {
     Ok(list::respond_one(item, &cx.query))
 }
 
-/// Deletes a shovel. Its unconfirmed messages return to the source queue.
+/// Deletes a shovel. Its unconfirmed messages return to the source queue. If the source is an
+/// exchange, its queue is deleted with them.
 #[utoipa::path(delete, path = "/shovels/vhost/{vhost}/{name}", responses((status = 204)))]
 async fn delete(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();

@@ -7,9 +7,10 @@ import type { Shovel } from "../api/types";
 import { count, visible } from "../lib/format";
 import { path } from "../lib/router";
 import { NodeLink, State, useScope } from "../parts/links";
+import { ConfirmRemoval } from "../parts/loss";
 import { useNames, VhostSelect } from "../parts/selects";
 import { numeric, rowActions } from "../ui/DataTable";
-import { Action, Confirm, FormDialog } from "../ui/dialog";
+import { Action, FormDialog } from "../ui/dialog";
 import { Input, Row, Select } from "../ui/fields";
 import type { Values } from "../ui/Form";
 import { Page } from "../ui/layout";
@@ -332,15 +333,16 @@ function Restart({ shovel }: { shovel: Shovel }) {
 
 function Delete({ shovel }: { shovel: Shovel }) {
   return (
-    <Confirm
+    <ConfirmRemoval
       inRow
       label="Delete"
       title="Delete this shovel?"
       done="Shovel deleted"
-      onSubmit={() => send("DELETE", shovelPath(shovel))}
+      url={shovelPath(shovel)}
+      scope="queues"
     >
       <Consequences shovel={shovel} effect="will stop, and its definition will be deleted" />
-    </Confirm>
+    </ConfirmRemoval>
   );
 }
 
@@ -350,10 +352,7 @@ function Consequences({ shovel, effect }: { shovel: Shovel; effect: string }) {
       <strong>
         <Name of={shovel.name} />
       </strong>{" "}
-      {effect}.{" "}
-      {shovel.src_queue
-        ? "Unconfirmed messages return to the source queue, and may also reach the destination."
-        : "Messages from the source exchange that it has not forwarded yet will be lost."}
+      {effect}. Unconfirmed messages return to the source queue, and may also reach the destination.
     </p>
   );
 }
