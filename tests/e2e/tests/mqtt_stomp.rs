@@ -2,6 +2,7 @@
 
 mod clients;
 mod cluster;
+mod exactly_once;
 mod single_node;
 
 use e2e::mqtt::{Client, Options, Publish, PublishAckReason, QoS, message};

@@ -275,10 +275,8 @@ impl<'a> MqttFlow<'a> {
             let result = oracle.on_delivery(id, publish.dup, &mut Subscription::new(), Order::Any);
             result.unwrap_or_else(|rule| panic!("the MQTT subscriber got {id:?}, but {rule}"));
             oracle.on_ack(id);
-            if is_exact && !self.arrived.borrow_mut().insert(id.number) {
-                assert!(!self.is_exactly_once.get(), "{id:?} arrived twice without a fault");
-                trace::count("MQTT duplicates with QoS 2 after faults");
-            }
+            let is_new = !is_exact || self.arrived.borrow_mut().insert(id.number);
+            assert!(is_new, "{id:?} arrived twice with QoS 2");
         }
         if is_exact {
             Packet::PublishReceived { packet_id }
@@ -287,8 +285,8 @@ impl<'a> MqttFlow<'a> {
         }
     }
 
-    /// Passes new messages, and checks that those with QoS 2 arrive once. There must be no fault,
-    /// because only a connection knows the progress of QoS 2. [`Self::run`] must not be running.
+    /// Passes new messages, and checks that they keep their QoS and that all IDs are released. There
+    /// must be no fault, and [`Self::run`] must not be running.
     pub(crate) async fn check_without_faults(&self) {
         // Earlier faults may have left packet IDs in doubt.
         self.subscriber.abandoned.take();

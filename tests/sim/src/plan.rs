@@ -96,7 +96,6 @@ impl Plan {
         let mut shovel_rng = SimRng((!seed).rotate_left(32) ^ u64::from_be_bytes(*b"shovels!"));
         let mut key_rng = SimRng((!seed).rotate_left(16) ^ u64::from_be_bytes(*b"dedupkey"));
         let mut stream_rng = SimRng((!seed).rotate_left(48) ^ u64::from_be_bytes(*b"readers!"));
-        let mut protocol_rng = SimRng((!seed).rotate_left(8) ^ u64::from_be_bytes(*b"mqtt+stp"));
         let mut auto_ack_rng = SimRng((!seed).rotate_left(24) ^ u64::from_be_bytes(*b"auto-ack"));
         Self {
             nodes,
@@ -115,7 +114,7 @@ impl Plan {
             shovel_seed: shovel_rng.one_in(3).then(|| shovel_rng.next_u64()),
             deduplication_seed: key_rng.one_in(3).then(|| key_rng.next_u64()),
             stream_seed: stream_rng.one_in(3).then(|| stream_rng.next_u64()),
-            has_mqtt_and_stomp: protocol_rng.one_in(5)
+            has_mqtt_and_stomp: Self::includes_mqtt(seed)
                 || matches!(first_fault, Fault::Shortage | Fault::LocalAlarm),
             has_work_queues: Self::includes_work_queues(seed),
             has_auto_ack: auto_ack_rng.one_in(4) || first_fault == Fault::Isolation,
@@ -144,6 +143,11 @@ impl Plan {
     /// Whether `seed` includes the work-queue workload. A sweep asks this without making a plan.
     pub(crate) fn includes_work_queues(seed: u64) -> bool {
         SimRng((!seed).rotate_left(40) ^ u64::from_be_bytes(*b"workjobs")).one_in(4)
+    }
+
+    /// Whether a seed has the MQTT and STOMP workloads whatever its faults.
+    pub(crate) fn includes_mqtt(seed: u64) -> bool {
+        SimRng((!seed).rotate_left(8) ^ u64::from_be_bytes(*b"mqtt+stp")).one_in(5)
     }
 
     /// Returns the time after which a quorum queue nacks a publish, in milliseconds.

@@ -13,6 +13,7 @@ use crate::plan::Plan;
 const EXTRA_SEEDS: u64 = 4;
 
 #[derive(clap::Args)]
+#[expect(clippy::struct_excessive_bools, reason = "command-line flags")]
 pub(crate) struct Options {
     /// The first seed.
     #[arg(env = "SIM_FIRST", default_value_t = 0)]
@@ -26,6 +27,9 @@ pub(crate) struct Options {
     /// Run only seeds that include the work-queue workload.
     #[arg(long, env = "SIM_WORK_QUEUES")]
     work_queues: bool,
+    /// Run only seeds that include the MQTT workload.
+    #[arg(long, env = "SIM_MQTT")]
+    mqtt: bool,
     /// Compare the balances of queues with what clients see, instead of the other workloads.
     #[arg(long, env = "SIM_BALANCE", conflicts_with = "fault")]
     balance: bool,
@@ -46,11 +50,13 @@ pub(crate) fn run(options: &Options) -> ExitCode {
     let is_selected = |fault| options.fault.is_none_or(|selected| selected == fault);
     let seeds = (options.first..).filter(|seed| is_selected(Fault::first_for_seed(*seed)));
     let seeds = seeds.filter(|seed| !options.work_queues || Plan::includes_work_queues(*seed));
+    let seeds = seeds.filter(|seed| !options.mqtt || Plan::includes_mqtt(*seed));
     let seeds = Mutex::new(seeds.zip(0..options.count).map(|(seed, _)| seed));
     let counts = Mutex::new(BTreeMap::<String, u64>::new());
     let has_failed = || counts.lock().contains_key("seeds failed");
     let next_seed = || seeds.lock().next().filter(|_| !(options.fail_fast && has_failed()));
-    let has_all_kinds = options.count >= kinds && !options.work_queues && !options.balance;
+    let has_all_kinds =
+        options.count >= kinds && !(options.work_queues || options.mqtt || options.balance);
     let is_expected = |fault| options.fault.map_or(has_all_kinds, |only| only == fault);
     let is_missed =
         |fault: Fault| is_expected(fault) && !counts.lock().contains_key(&format!("{fault:?}"));

@@ -25,7 +25,7 @@ const SESSION_QUEUE_PREFIX: &str = "mqtt-subscription-";
 pub const MAX_CLIENT_ID_BYTES: usize = 255 - SESSION_QUEUE_PREFIX.len() - "qos0".len();
 /// The largest state that a session may store, in bytes. Each belongs to a queue, so the limit on
 /// queues bounds their total.
-pub const MAX_SESSION_STATE_BYTES: usize = 8 << 10;
+pub const MAX_SESSION_STATE_BYTES: usize = 64 << 10;
 /// The dotted levels of a topic whose combinations [`alternative_keys`] lists.
 const MAX_DOTTED_LEVELS: usize = 4;
 

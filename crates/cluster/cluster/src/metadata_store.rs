@@ -657,7 +657,10 @@ impl MetadataStore {
 /// Returns whether the result of `command` waits until other nodes have applied it. Locks must be
 /// renewed promptly after a node has failed, and their users read them through the log.
 pub(crate) fn needs_propagation(command: &Command) -> bool {
-    !matches!(command, Command::Coordinate(_) | Command::ReleaseClientId { .. })
+    !matches!(
+        command,
+        Command::Coordinate(_) | Command::ReleaseClientId { .. } | Command::SaveSession { .. }
+    )
 }
 
 /// Returns whether `command` must be applied even after a timeout, because no client remains to retry.

@@ -129,11 +129,17 @@ pub enum Command {
         name: Name,
         paused: bool,
     },
-    /// Replaces any earlier claim to the client ID, and takes the state that its session has stored.
+    /// Replaces any earlier claim to the client ID, and returns the state that its session has stored.
+    /// From cluster version 2, it must be [fenced](Self::Fenced) to replace a will.
     ClaimClientId(ClientClaim),
     /// Removes the claim, and stores `state` for the next one if the session has a queue. A no-op if
     /// the claim was replaced. If `claim` has a will, it is stored instead of the removed one.
     ReleaseClientId {
+        claim: ClientClaim,
+        state: Vec<u8>,
+    },
+    /// Stores `state` like [`Self::ReleaseClientId`], but keeps the claim. Refused if it was replaced.
+    SaveSession {
         claim: ClientClaim,
         state: Vec<u8>,
     },

@@ -17,11 +17,18 @@ pub(crate) struct Feature {
 }
 
 /// The features above the initial version, newest first.
-const FEATURES: &[Feature] = &[Feature {
-    name: "messages that were set aside",
-    version: model::version::V2,
-    is_used_by: |command| matches!(command, Command::DeclareQueue(it) if &*it.name == model::set_aside::QUEUE),
-}];
+const FEATURES: &[Feature] = &[
+    Feature {
+        name: "messages that were set aside",
+        version: model::version::V2,
+        is_used_by: |command| matches!(command, Command::DeclareQueue(it) if &*it.name == model::set_aside::QUEUE),
+    },
+    Feature {
+        name: "stored steps of MQTT QoS 2",
+        version: model::version::V2,
+        is_used_by: |command| matches!(command, Command::SaveSession { .. }),
+    },
+];
 
 impl Command {
     /// The newest feature that the command uses, if any.

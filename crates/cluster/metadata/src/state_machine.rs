@@ -32,6 +32,9 @@ impl State {
     /// Returns the refusal to send to the client. A refused command leaves the state unchanged.
     pub fn apply(&mut self, command: Command) -> Result<Outcome> {
         let mut outcome = Outcome::default();
+        if let Command::ClaimClientId(claim) = &command {
+            self.check_unfenced(claim)?;
+        }
         self.apply_into(command, &mut outcome)?;
         self.drop_rest_of_sessions(&mut outcome);
         Ok(outcome)
@@ -83,6 +86,10 @@ impl State {
             }
             Command::ClaimClientId(claim) => self.claim_client_id(claim, out)?,
             Command::ReleaseClientId { claim, state } => self.release_client_id(&claim, state, out),
+            Command::SaveSession { claim, state } => {
+                self.check_claim(&claim)?;
+                self.save_session(&claim, state, out);
+            }
             Command::Bind(binding) => self.bind(binding, out)?,
             Command::Unbind(binding) => self.unbind(binding, out),
             Command::PutPolicy(policy) => self.put_policy(policy, false, out)?,

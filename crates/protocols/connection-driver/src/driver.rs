@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut, BytesMut};
 use client_api::mailbox::Mailbox;
-use client_api::request::{Event, Publish, Reply, Request, WrittenDeliveries};
+use client_api::request::{Error, Event, Publish, Reply, Request, WrittenDeliveries};
 use client_api::session::{ClientSession, Hold};
 use client_api::status::ConnectionStatus;
 use model::flow::{FlowCause, FlowReason};
@@ -204,6 +204,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         self.decode_websocket();
         loop {
             self.process_batch_in_turn().await;
+            if self.session.has_unsaved_state()
+                && let Err(error) = Box::pin(self.save_state()).await
+            {
+                self.session.close_now(&error.text);
+                return None;
+            }
             let core = self.session.core();
             let limit = LOGIN_FRAMES * u64::from(core.limits.initial_frame_size);
             if core.user.is_empty() && self.read_total > limit && !self.session.wants_close() {
@@ -325,6 +331,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         }
     }
 
+    /// Writes nothing meanwhile, not even heartbeats, which would have to overtake the output.
+    async fn save_state(&mut self) -> Result<(), Error> {
+        let request = Request::SaveSession(self.session.save_state());
+        if let Reply::Refused(error) = self.broker.call(request).await {
+            return Err(error);
+        }
+        self.broker.wait_until_durable().await;
+        // A publish may have waited for this.
+        self.backpressured |= !self.input.is_empty() && self.session.wants_read();
+        Ok(())
+    }
+
     /// Performs a publish that may have to wait, or blocks the connection until the broker accepts it.
     async fn publish_or_hold(&mut self, publish: Publish, batch_started_at: u64) {
         let hold = self.broker.hold(&publish).await;
@@ -377,7 +395,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
     /// Output and heartbeats are still written, so that the client does not give up on the connection.
     async fn call_broker(&mut self, request: Request) -> Reply {
         let is_logged_in = !self.session.core().user.is_empty();
-        let may_write = !self.broker.has_unsynced_changes();
+        let may_write = !self.broker.has_unsynced_changes() && !self.session.has_unsaved_state();
         let Self { broker, session, socket, mailbox, input, read_at, started_at, .. } = self;
         let room = MAX_READ_BYTES.saturating_sub(input.len()).max(MIN_READ_BYTES);
         let (mut call, mut completed) = (broker.call(request), Vec::new());

@@ -1,7 +1,7 @@
 //! The trait that a protocol implements, and the state that all protocols share.
 
 use amqp_codec::properties::Properties;
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use client_api::request::{
     ChannelId, Delivery, Error, Event, MethodFailure, Publish, Reply, Request,
 };
@@ -85,6 +85,16 @@ pub trait Protocol: Send {
 
     /// Writes the output that was held back in order to coalesce it.
     fn flush(&mut self) {}
+
+    /// Whether the output must not be written before the result of [`Self::save_state`] is durable.
+    fn has_unsaved_state(&self) -> bool {
+        false
+    }
+
+    /// Returns the state for [`Request::SaveSession`]. If that fails, nothing more is written.
+    fn save_state(&mut self) -> Bytes {
+        Bytes::new()
+    }
 
     /// Bytes of messages that were received from the broker and are not in the outbox yet.
     fn withheld_bytes(&self) -> u64 {

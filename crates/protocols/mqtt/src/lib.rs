@@ -3,6 +3,7 @@
 //! As in RabbitMQ, messages are routed by a topic exchange, a subscription is a binding, and a
 //! session has one queue. [`model::mqtt`] defines the names.
 
+mod history;
 mod message;
 mod packet;
 mod session;

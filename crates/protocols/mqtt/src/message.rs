@@ -5,6 +5,7 @@
 //! out.
 
 use std::collections::BTreeSet;
+use std::hash::Hasher as _;
 use std::num::{NonZeroU16, NonZeroU32};
 
 use amqp_codec::mqtt::TOPIC_HEADER;
@@ -18,9 +19,12 @@ use model::{mqtt, varint};
 use rmqtt_codec::types;
 use rmqtt_codec::v5::{DisconnectReasonCode as Reason, PublishProperties, QoS};
 
+use crate::history::Tag;
 use crate::packet::{self, Failure, PUBLISH, Version, property, put_string, take_string};
 
 const QOS: &str = "x-mqtt-qos";
+/// The fields of a [`Tag`], as one hexadecimal number.
+const TAG: &str = "x-mqtt-tag";
 const RETAIN: &str = "x-mqtt-retain";
 const UTF8_PAYLOAD: &str = "x-mqtt-utf8";
 /// The publisher, if it has a subscription with No Local.
@@ -54,6 +58,7 @@ pub(crate) fn to_publish(
     packet: &types::Publish,
     exchange: &str,
     client_id: Option<&str>,
+    tag: Option<Tag>,
     core: &Core,
 ) -> Result<Publish, Failure> {
     let (topic, none) = (&*packet.topic, PublishProperties::default());
@@ -79,6 +84,8 @@ pub(crate) fn to_publish(
         correlation.filter(|data| data.len() <= 255 && Value::string(data).as_text().is_some());
     add(TOPIC_HEADER, text(Some(topic).filter(|topic| topic.contains('.'))));
     add(QOS, (packet.qos == QoS::ExactlyOnce).then_some(Value { tag: b'b', bytes: &[2] }));
+    let tag = tag.map(|it| format!("{:x}{:04x}{:016x}", it.publisher, it.unfinished, it.key));
+    add(TAG, text(tag.as_deref()));
     add(RETAIN, packet.retain.then_some(TRUE));
     add(UTF8_PAYLOAD, source.is_utf8_payload.then_some(TRUE));
     add(CLIENT_ID, text(client_id));
@@ -177,6 +184,20 @@ impl<'a> Outgoing<'a> {
             _ => QoS::AtLeastOnce,
         };
         Self { message, properties, topic: amqp_codec::mqtt::topic(message), qos }
+    }
+
+    /// The key covers the topic and the payload, so a forged header cannot suppress another message.
+    #[expect(clippy::cast_possible_truncation, reason = "selects the bits of each field")]
+    pub(crate) fn tag(&self) -> Option<Tag> {
+        let header = self.properties.header(TAG)?.bytes;
+        let bits = u128::from_str_radix(str::from_utf8(header).ok()?, 16).ok()?;
+        #[expect(deprecated, reason = "keys are stored, and `DefaultHasher` may change")]
+        let mut hasher = std::hash::SipHasher::new_with_keys(bits as u64, 0);
+        for part in [self.topic.as_bytes(), b"\0", self.message.body()] {
+            hasher.write(part);
+        }
+        let key = hasher.finish();
+        Some(Tag { key, publisher: (bits >> 80) as u32, unfinished: (bits >> 64) as u16 })
     }
 
     /// Whether it was published with the RETAIN flag.

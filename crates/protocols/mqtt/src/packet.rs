@@ -126,6 +126,16 @@ impl Header {
     }
 }
 
+/// The packet ID and the DUP flag, if `input` starts with a `PUBLISH` with QoS 2.
+#[inline]
+pub(crate) fn peek_exactly_once(input: &[u8]) -> Option<(NonZeroU16, bool)> {
+    let first = input.first().filter(|byte| *byte & 0xf6 == PUBLISH << 4 | 0x04)?;
+    let header = Header::peek(input).ok()??;
+    let mut body = input.get(header.body_start..header.len)?;
+    take_string(&mut body)?;
+    Some((NonZeroU16::new(body.try_get_u16().ok()?)?, first & 0x08 != 0))
+}
+
 fn take_length(bytes: &mut &[u8]) -> Option<usize> {
     let mut length = 0;
     for shift in [0, 7, 14, 21] {

@@ -7,13 +7,14 @@
 mod connect;
 mod deliver;
 mod publish;
+mod state;
 mod subscribe;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::num::{NonZeroU16, NonZeroU32};
 
 use amq_protocol_types::{AMQPValue, FieldTable};
-use bytes::{Buf as _, BytesMut};
+use bytes::{Buf as _, Bytes, BytesMut};
 use client_api::mqtt::{SessionExpiry, StoredSubscription};
 use client_api::request::{ChannelId, Delivery, Error, Event, Reply, Request};
 use client_api::status::{ChannelCounts, ChannelStatus, ConsumerStatus, SessionStatus};
@@ -28,8 +29,9 @@ use crate::Config;
 use crate::packet::{self, CONNECT, Failure, Header, PUBLISH, Version};
 use crate::session::deliver::Backlog;
 use crate::session::publish::Publishes;
+use crate::session::state::Saving;
 use crate::subscription::{Source, Subscription, Subscriptions};
-use crate::window::{Origin, Progress, Window};
+use crate::window::{Origin, Window};
 
 /// The MQTT state of one connection.
 #[derive(Debug)]
@@ -50,6 +52,7 @@ pub struct Session {
     publishes: Publishes,
     window: Window,
     backlog: Backlog,
+    saving: Saving,
     usage: InputUsage,
     /// The encoding of the packet that is being written.
     scratch: (BytesMut, Vec<u8>),
@@ -146,6 +149,7 @@ impl Session {
             publishes: Publishes::default(),
             window: Window::default(),
             backlog: Backlog::default(),
+            saving: Saving::Never,
             usage: InputUsage::default(),
             scratch: Default::default(),
             counts: ChannelCounts::default(),
@@ -170,7 +174,7 @@ impl Session {
         }
         let is_complete = input.len() >= header.len;
         self.usage.replace(self.usage.held, if is_complete { 0 } else { header.len as u64 });
-        if !is_complete {
+        if !is_complete || (header.kind == PUBLISH && self.awaits_token(input)) {
             return Ok(Step::NeedMoreInput);
         }
         self.core.frames_in += 1;
@@ -198,6 +202,11 @@ impl Session {
 
     /// Writes a packet other than `PUBLISH`, and returns whether the client accepts its size.
     fn try_write(&mut self, packet: Packet) -> bool {
+        if let Packet::PublishReceived(_) | Packet::PublishRelease(_) | Packet::PublishComplete(_) =
+            packet
+        {
+            self.saving.request();
+        }
         let encoded = &mut self.scratch.0;
         encoded.clear();
         packet::encode(self.version, packet, encoded);
@@ -296,16 +305,6 @@ impl Session {
             });
         }
     }
-}
-
-/// The state that a connection passes to the next one of its session.
-#[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
-struct Handover {
-    /// The IDs of the client's publishes that await `PUBREL`.
-    received: Vec<NonZeroU16>,
-    sent: Progress,
-    /// The filters whose retained messages may not all have arrived.
-    retained: BTreeSet<String>,
 }
 
 impl Protocol for Session {
@@ -485,6 +484,15 @@ impl Protocol for Session {
         self.fail(&Failure::new(Reason::KeepAliveTimeout, reason));
     }
 
+    fn has_unsaved_state(&self) -> bool {
+        matches!(self.saving, Saving::Due | Saving::DueWithTokens)
+    }
+
+    fn save_state(&mut self) -> Bytes {
+        self.saving = Saving::Done;
+        self.encode_state()
+    }
+
     fn awaits_confirms(&self) -> bool {
         self.client.expiry != SessionExpiry::AT_CLOSE && self.publishes.has_unconfirmed()
     }
@@ -528,23 +536,5 @@ impl Protocol for Session {
             consumers: self.consumers.iter().map(|consumer| consumer.status.clone()).collect(),
             ..ChannelStatus::default()
         }));
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::golden;
-
-    #[test]
-    fn handover_matches_golden() {
-        let handover = Handover {
-            received: vec![NonZeroU16::MIN, NonZeroU16::MAX],
-            sent: Progress::unknown(),
-            retained: BTreeSet::from(["a/#".to_owned()]),
-        };
-        golden::assert_values("mqtt-handovers", &[handover], model::codec::encode, |bytes| {
-            model::codec::decode(&bytes).unwrap()
-        });
     }
 }

@@ -16,6 +16,8 @@ use model::id::Seq;
 use rmqtt_codec::v5::QoS;
 use serde::{Deserialize, Serialize};
 
+use crate::history::{History, Tag};
+
 /// The IDs up to this are derived from sequence numbers. The rest are for messages that are not
 /// redelivered, and outnumber the largest `mqtt.prefetch`.
 const DERIVED_IDS: u16 = 49_152;
@@ -37,8 +39,8 @@ pub(crate) enum Stage {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Inherited {
     pub(crate) stage: Stage,
-    /// See [`fingerprint`]. `None` if the message is not redelivered.
-    pub(crate) fingerprint: Option<u32>,
+    /// The key of its [`Tag`], or else its [`fingerprint`]. `None` if the message is not redelivered.
+    pub(crate) fingerprint: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -53,7 +55,8 @@ pub(crate) struct InFlight {
     pub(crate) qos: QoS,
     pub(crate) stage: Stage,
     pub(crate) origin: Origin,
-    pub(crate) fingerprint: Option<u32>,
+    pub(crate) tag: Option<Tag>,
+    pub(crate) fingerprint: Option<u64>,
 }
 
 /// The progress of QoS 2 that a connection leaves to the next one.
@@ -114,6 +117,7 @@ pub(crate) struct Wait {
 pub(crate) struct Window {
     pub(crate) in_flight: BTreeMap<NonZeroU16, InFlight>,
     pub(crate) inherited: BTreeMap<NonZeroU16, Inherited>,
+    pub(crate) history: History,
     doubtful: Blocks,
     /// The last ID of the block that is being released. The client answers in order.
     releasing: Option<NonZeroU16>,
@@ -131,17 +135,19 @@ impl Window {
     }
 
     /// Chooses the ID of a message, and lowers its QoS if the client could take it for another.
-    /// `seq` is given if the message can be redelivered, and `fingerprint` if it is.
+    /// `seq` is given if the message can be redelivered, and `fingerprint` if it may have been sent.
     pub(crate) fn assign_id(
         &mut self,
         seq: Option<Seq>,
         mut qos: QoS,
-        fingerprint: Option<u32>,
+        fingerprint: Option<u64>,
     ) -> Result<(NonZeroU16, QoS), Wait> {
         if self.in_flight.len() >= self.limit.into() || self.awaits_release() {
             return Err(Wait::default());
         }
-        let id = seq.map_or_else(|| self.next_free_id(), derive_id);
+        // A copy has another sequence number, but must continue the exchange of the original.
+        let id = fingerprint.and_then(|it| self.inherited_id(it));
+        let id = id.unwrap_or_else(|| seq.map_or_else(|| self.next_free_id(), derive_id));
         if self.in_flight.contains_key(&id) {
             return Err(Wait::default());
         }
@@ -162,6 +168,19 @@ impl Window {
             self.last_id = id.get();
         }
         Ok((id, qos))
+    }
+
+    fn inherited_id(&self, fingerprint: u64) -> Option<NonZeroU16> {
+        self.inherited.iter().find(|(_, it)| it.fingerprint == Some(fingerprint)).map(|(id, _)| *id)
+    }
+
+    /// Whether the exchange of the message with `key` is complete. Fails while it is in flight,
+    /// because the client may yet refuse it.
+    pub(crate) fn has_finished(&self, key: u64) -> Result<bool, Wait> {
+        if self.in_flight.values().any(|it| it.tag.is_some_and(|tag| tag.key == key)) {
+            return Err(Wait::default());
+        }
+        Ok(self.history.contains(key) && self.inherited_id(key).is_none())
     }
 
     fn next_free_id(&self) -> NonZeroU16 {
@@ -203,7 +222,10 @@ impl Window {
     }
 
     /// Handles `PUBREC`, and returns whether the ID is known.
-    pub(crate) fn on_received(&mut self, id: NonZeroU16) -> bool {
+    pub(crate) fn on_received(&mut self, id: NonZeroU16, now: u64) -> bool {
+        if let Some(tag) = self.in_flight.get(&id).and_then(|it| it.tag) {
+            self.history.insert(tag, now);
+        }
         let current = self
             .in_flight
             .get_mut(&id)
@@ -221,7 +243,9 @@ impl Window {
             self.reaction = Reaction::Answers;
         }
         match self.inherited.get_mut(&id).filter(|it| it.stage == Stage::Released) {
-            Some(Inherited { stage, fingerprint: Some(_) }) => *stage = Stage::Completed,
+            Some(Inherited { stage, fingerprint: Some(key) }) if !self.history.contains(*key) => {
+                *stage = Stage::Completed;
+            }
             Some(_) => _ = self.inherited.remove(&id),
             None => {}
         }
@@ -262,15 +286,15 @@ fn derive_id(seq: Seq) -> NonZeroU16 {
     NonZeroU16::MIN.saturating_add(u16::try_from(index).unwrap_or_default())
 }
 
-/// Tells a redelivery from another message with the same packet ID. The sequence number alone does
-/// not, because a classic queue may use it again after a restart.
-pub(crate) fn fingerprint(delivery: &Delivery) -> u32 {
+/// Tells a redelivery without a [`Tag`] from another message with the same packet ID. The sequence
+/// number alone does not, because a classic queue may use it again after a restart.
+pub(crate) fn fingerprint(delivery: &Delivery) -> u64 {
     let mut hasher = crc32fast::Hasher::new();
     let (queue, seq) = (delivery.queue.0.to_le_bytes(), delivery.seq.0.to_le_bytes());
     for part in [&queue, &seq, delivery.message.route(), delivery.message.body()] {
         hasher.update(part);
     }
-    hasher.finalize()
+    hasher.finalize().into()
 }
 
 #[cfg(test)]

@@ -56,6 +56,10 @@ pub struct StoredSession {
     pub subscriptions: Vec<StoredSubscription>,
     /// The [`CloseSession::state`] of the previous connection; empty if that is lost.
     pub state: Bytes,
+    /// Whether the cluster version allows `Request::SaveSession`.
+    pub can_save: bool,
+    /// Whether the connection must send `Request::AcceptSession`.
+    pub has_old_will: bool,
 }
 
 /// A binding from the MQTT exchange to a queue of the session, or to that of a shared subscription.

@@ -128,6 +128,12 @@ pub enum Request {
     Closing,
     /// Answered by [`Reply::Session`] or an error.
     OpenSession(Box<OpenSession>),
+    /// Replaces the will of an earlier connection with that of this one, which is about to be
+    /// accepted. Answered by [`Reply::Done`] or an error.
+    AcceptSession,
+    /// Stores a [`CloseSession::state`] in case the connection cannot leave one. Answered by
+    /// [`Reply::Done`] or an error.
+    SaveSession(bytes::Bytes),
     /// Takes effect when the connection has closed. No reply.
     CloseSession(CloseSession),
     /// Reads retained messages. Answered by [`Reply::Retained`] or an error.

@@ -116,6 +116,8 @@ impl Gateway {
                 Ok(Reply::Done)
             }
             Request::OpenSession(open) => self.open_session(*open).await,
+            Request::AcceptSession => self.replace_will().await.map(done),
+            Request::SaveSession(state) => self.save_session(&state).await.map(done),
             Request::ReadRetained { cursor, max_bytes, .. } => {
                 self.wait_for_retained(cursor, max_bytes).await
             }

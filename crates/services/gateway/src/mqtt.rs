@@ -6,8 +6,8 @@
 //! ```
 //!
 //! The claim decides who owns a session, so a takeover needs nothing from a node that has failed.
-//! The handover only adds the state of that connection. A connection that ends before the next one
-//! begins stores its state in the metadata instead.
+//! The handover only adds the latest state of that connection. The metadata has the state of its last
+//! step of QoS 2, or of its end.
 
 pub mod client_ids;
 mod closed_session;
@@ -37,11 +37,12 @@ use metadata::state::State;
 use model::id::ConnectionId;
 use model::mqtt::session_queues;
 use model::refusal::code;
+use model::version::V2;
 use queue_shard::command::Command as ShardCommand;
 use queue_shard::rpc::command::QueueCommand;
 
 use crate::deletion::delete_command;
-use crate::mqtt::client_ids::HeldClientId;
+use crate::mqtt::client_ids::{HeldClientId, storable};
 use crate::{Gateway, VhostSession};
 
 /// The session of a connection, from the moment in which it asks for the client ID.
@@ -51,6 +52,8 @@ pub(crate) struct OpenedSession {
     will: Option<Will>,
     /// The replaced claim, if its will is unsettled. Only an accepted connection cancels that will.
     inherited: Option<Arc<ClientClaim>>,
+    /// The claim with the connection's own will, while the metadata still has the replaced will.
+    own_claim: Option<ClientClaim>,
     expiry: SessionExpiry,
     /// Passed on unchanged if the connection is not accepted after all.
     state: Bytes,
@@ -156,18 +159,22 @@ impl Gateway {
         let stored_will = will.as_ref().map(|will| wills::store(will, principal, expiry, true));
         let mut held = HeldClientId::new(&self.cx, claim.clone(), Arc::clone(&self.record));
         let new = ClientClaim { will: stored_will, ..claim.clone() };
-        // If the outcome stays unknown, dropping `held` puts back the will of `old`. The fence
-        // ensures that this will was not cancelled or published in the meantime.
-        let outcome = loop {
+        // The will of `old` stays in the metadata until this connection is accepted, so neither a
+        // crash nor an unknown outcome loses it. The fence ensures that it was not cancelled or
+        // published in the meantime.
+        let (outcome, own_claim) = loop {
             let old = self.cx.router.state().client_claim(&claim.vhost, &client_id).cloned();
+            let old = old.filter(|it| it.will.is_some());
             held.claim = old.as_ref().map_or_else(|| claim.clone(), |it| it.closed_by(claim.owner));
-            let fence = old.filter(|it| it.will.is_some());
-            let fence = fence.map(|it| ClientClaim { will: None, ..ClientClaim::clone(&it) });
-            match self.change_fenced(Command::ClaimClientId(new.clone()), fence).await {
+            let first = old.as_ref().map_or_else(|| new.clone(), |it| it.held_by(claim.owner));
+            let fence = old.as_deref().map(|it| ClientClaim { will: None, ..it.clone() });
+            match self.change_fenced(Command::ClaimClientId(first), fence).await {
                 Err(error) if error.code == code::CONNECTION_FORCED => {}
-                result => break result?,
+                result => break (result?, old.map(|_| new)),
             }
         };
+        let is_other_user =
+            (&held.claim.user, &held.claim.user_backend) != (&claim.user, &claim.user_backend);
         held.on_claimed();
         let mut is_settled = false;
         if let Some(closed) = outcome.replaced_claim.as_ref().filter(|it| it.is_closed()) {
@@ -177,6 +184,7 @@ impl Gateway {
         let (mut has_ended, mut unresponsive) = (false, None);
         if let Some(previous) = outcome.previous_owner {
             match self.cx.take_over(previous, clean_start).await {
+                Some(it) if it.1.is_empty() => (has_ended, is_settled) = (it.0, it.2),
                 Some(it) => (has_ended, state, is_settled) = (it.0, it.1.into(), it.2),
                 None => unresponsive = Some(previous),
             }
@@ -184,13 +192,25 @@ impl Gateway {
         held.claim = claim;
         let clean_start = clean_start || has_ended;
         let inherited = outcome.replaced_claim.filter(|it| !is_settled && it.will.is_some());
-        let session =
-            OpenedSession { client_id: held, will, inherited, expiry, state, was_accepted: false };
+        let session = OpenedSession {
+            client_id: held,
+            will,
+            inherited,
+            own_claim,
+            expiry,
+            state,
+            was_accepted: false,
+        };
         self.mqtt = Some(Box::new(session));
         self.refresh_metadata();
         // Even if this connection fails, because the next one cannot learn of the previous owner.
         if let Some(connection) = unresponsive {
             self.evict(&client_id, connection)?;
+        }
+        // A session without queues belongs to the user in its claim.
+        if is_other_user {
+            self.replace_will().await?;
+            self.refresh_metadata();
         }
         self.phase
             .session()?
@@ -212,15 +232,30 @@ impl Gateway {
             arguments: binding.arguments.clone(),
         };
         let has_queues = queues.map(|queue| queue.is_some());
-        let mut state = Bytes::new();
+        let can_save = metadata.version() >= V2;
+        let (mut state, mut has_old_will) = (Bytes::new(), false);
         if let Some(session) = &mut self.mqtt {
             if !has_queues.contains(&true) {
                 session.state.clear();
             }
-            state.clone_from(&session.state);
+            (state, has_old_will) = (session.state.clone(), session.own_claim.is_some());
         }
         let subscriptions = bindings.into_iter().map(stored).collect();
-        Ok(Reply::Session(Box::new(StoredSession { has_queues, subscriptions, state })))
+        let session = StoredSession { has_queues, subscriptions, state, can_save, has_old_will };
+        Ok(Reply::Session(Box::new(session)))
+    }
+
+    pub(super) async fn replace_will(&mut self) -> Result<(), Error> {
+        let Some(claim) = self.mqtt.as_mut().and_then(|it| it.own_claim.take()) else {
+            return Ok(());
+        };
+        self.change_metadata(Command::ClaimClientId(claim)).await.map(drop)
+    }
+
+    pub(super) async fn save_session(&mut self, state: &[u8]) -> Result<(), Error> {
+        let Some(claim) = self.claim().cloned() else { return Ok(()) };
+        let command = Command::SaveSession { claim, state: storable(state) };
+        self.change_fenced(command, None).await.map(drop)
     }
 
     /// Removes the consumers of a previous owner of the session, whose node does not respond.

@@ -523,25 +523,13 @@ async fn a_packet_id_is_released_before_its_reuse_even_if_its_message_is_gone() 
         let _ = if is_crash { node.kill_and_restart() } else { node.restart() };
         broker.api.delete("queues/%2F/mqtt-subscription-deviceqos1/contents");
 
-        // A node that has stopped in order knows which ID the client holds.
         let mut client = connect(&options).await;
-        if !is_crash {
-            assert_eq!(client.receive().await.unwrap(), Packet::PublishRelease(ack2(id)));
-            client.send(Packet::PublishComplete(ack2(id))).await.unwrap();
-        }
+        assert_eq!(client.receive().await.unwrap(), Packet::PublishRelease(ack2(id)));
+        client.send(Packet::PublishComplete(ack2(id))).await.unwrap();
         assert_accepted(client.publish(message("down", "new", QoS::ExactlyOnce)).await.unwrap());
-        let mut released = Vec::new();
-        let new = loop {
-            match client.receive().await.unwrap() {
-                Packet::Publish(new) => break new,
-                Packet::PublishRelease(release) => {
-                    released.push(release.packet_id);
-                    client.send(Packet::PublishComplete(release)).await.unwrap();
-                }
-                other => panic!("expected PUBLISH or PUBREL, got {other:?}"),
-            }
+        let Packet::Publish(new) = client.receive().await.unwrap() else {
+            panic!("the node knows which IDs the client holds, so it releases no others");
         };
-        assert_eq!(released.contains(&new.packet_id.unwrap()), is_crash);
         client.acknowledge(&new).await.unwrap();
         client.disconnect().await.unwrap();
     }

@@ -145,6 +145,7 @@ impl<'a> Broker<'a> {
                     has_queues: [self.choices.one_in(2), !self.choices.one_in(2)],
                     subscriptions: self.bindings.clone(),
                     state: if is_foreign { self.text().into() } else { self.state.clone() },
+                    ..StoredSession::default()
                 }));
             }
             Request::ReadRetained { cursor, .. } => {

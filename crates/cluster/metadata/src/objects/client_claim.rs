@@ -7,6 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::objects::Name;
 
+/// For a will that no client keeps alive, so that other nodes soon continue if its holder fails.
+pub const BRIEF_KEEP_ALIVE_SECS: u16 = 2;
+
 /// Orders the connections that use one client ID, across nodes and without clocks. Like an exclusive
 /// queue, a claim without a will ends with the boot of its owner's node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +36,14 @@ impl ClientClaim {
     /// Whether the connection has closed, and only its will remains.
     pub fn is_closed(&self) -> bool {
         self.will.as_ref().is_some_and(|will| will.keep_alive_secs.is_none())
+    }
+
+    /// This claim under an `owner` that is still connecting. If its node fails, the will is due.
+    #[must_use]
+    pub fn held_by(&self, owner: ConnectionId) -> Self {
+        let keep_alive = |it: &StoredWill| it.keep_alive_secs.or(Some(BRIEF_KEEP_ALIVE_SECS));
+        let open = |it: &StoredWill| StoredWill { keep_alive_secs: keep_alive(it), ..it.clone() };
+        Self { owner, will: self.will.as_deref().map(open).map(Arc::new), ..self.clone() }
     }
 
     /// This claim, closed, under another `owner`. Releasing a claim that has a will stores it, so

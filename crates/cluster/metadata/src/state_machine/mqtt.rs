@@ -6,6 +6,7 @@ use amq_protocol_types::{AMQPValue, FieldTable};
 use model::id::{NodeId, QueueId};
 use model::mqtt::{TAKEN_OVER, is_subscription_queue, parse_session_queue, session_queues};
 use model::refusal::{Refusal, code};
+use model::version::V2;
 
 use crate::objects::binding::{Binding, Destination};
 use crate::objects::client_claim::ClientClaim;
@@ -28,12 +29,26 @@ impl VhostState {
 impl State {
     pub(super) fn claim_client_id(&mut self, claim: ClientClaim, out: &mut Outcome) -> Result {
         let [_, queue] = session_queues(&claim.client_id);
-        out.session_state = self.take_session_state(&claim.vhost, &queue, out);
+        // From version 2, the connection keeps the stored state current.
+        out.session_state = if self.version() >= V2 {
+            self.vhosts.get(&claim.vhost).and_then(|it| it.session_states.get(&*queue).cloned())
+        } else {
+            self.take_session_state(&claim.vhost, &queue, out)
+        };
         let vhost = self.require_vhost_mut(&claim.vhost)?;
         out.put_record(Record::ClientClaim(&claim));
         let previous = vhost.insert_claim(Arc::new(claim));
         out.previous_owner = previous.as_ref().filter(|it| !it.is_closed()).map(|it| it.owner);
         out.replaced_claim = previous;
+        Ok(())
+    }
+
+    /// Refuses a claim without a fence that would replace a will, which its node has not seen yet.
+    pub(super) fn check_unfenced(&self, claim: &ClientClaim) -> Result {
+        let old = self.client_claim(&claim.vhost, &claim.client_id);
+        if self.version() >= V2 && old.is_some_and(|it| it.will.is_some()) {
+            return Err(Refusal::new(code::CONNECTION_FORCED, TAKEN_OVER));
+        }
         Ok(())
     }
 
@@ -62,11 +77,19 @@ impl State {
                 out.delete_record(Record::ClientClaim(claim));
             }
             out.deleted = true;
-            let [_, queue] = session_queues(&claim.client_id);
-            if let Some(queue) = vhost.queues.get(queue.as_str()).filter(|_| !state.is_empty()) {
-                out.put_record(Record::SessionState(&claim.vhost, &queue.name, &state));
-                vhost.session_states.insert(Arc::clone(&queue.name), state.into());
+            if !state.is_empty() {
+                self.save_session(claim, state, out);
             }
+        }
+    }
+
+    pub(super) fn save_session(&mut self, claim: &ClientClaim, state: Vec<u8>, out: &mut Outcome) {
+        let [_, queue] = session_queues(&claim.client_id);
+        if let Some(vhost) = self.vhost_mut(&claim.vhost)
+            && let Some(queue) = vhost.queues.get(queue.as_str())
+        {
+            out.put_record(Record::SessionState(&claim.vhost, &queue.name, &state));
+            vhost.session_states.insert(Arc::clone(&queue.name), state.into());
         }
     }
 

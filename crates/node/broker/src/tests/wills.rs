@@ -78,3 +78,24 @@ async fn claim_succeeds_if_the_previous_one_is_released_meanwhile() {
     client.call(connect()).await;
     assert_eq!(current_claim(&fixture).await.expect("the client ID is held").will, None);
 }
+
+#[tokio::test]
+async fn replaced_will_stays_stored_until_the_connection_is_accepted() {
+    let (fixture, mut client) = start().await;
+    client.call(connect()).await;
+    let claim = current_claim(&fixture).await.expect("the client ID is held");
+    assert_ne!(claim.owner, ConnectionId(0));
+    assert_eq!(claim.will, Some(will(Some(600))), "a crash now would lose the will");
+    client.call(Request::AcceptSession).await;
+    assert_eq!(current_claim(&fixture).await.expect("the client ID is held").will, None);
+}
+
+#[tokio::test]
+async fn claim_with_unknown_outcome_keeps_a_will_that_its_node_has_not_seen() {
+    let fixture = Fixture::start().await;
+    let mut client = fixture.client().await;
+    let unseen = old_claim(Some(will(Some(600))));
+    fixture.running.node.metadata_store.submit_detached(Command::ClaimClientId(unseen.clone()));
+    abandon_connect(&mut client);
+    assert_eq!(current_claim(&fixture).await.as_deref(), Some(&unseen));
+}

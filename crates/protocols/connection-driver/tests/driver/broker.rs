@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use client_api::mailbox::Mailbox;
+use client_api::mqtt::StoredSession;
 use client_api::request::{
     CreditRequest, Delivery, Error, Event, FetchedMessage, Publish, Reply, Request,
     WrittenDeliveries,
@@ -33,6 +34,8 @@ pub(crate) struct BrokerState {
     pub(crate) expensive_publishes: AtomicBool,
     /// Whether it is up to the test to confirm publishes.
     pub(crate) withholds_confirms: AtomicBool,
+    /// Whether the MQTT client has a stored session.
+    pub(crate) has_session: AtomicBool,
     /// Until this time, logins and requests wait and publishes are held.
     pub(crate) outage_ends_at: Mutex<Option<Instant>>,
     /// Why publishes wait during the outage, if not for a majority.
@@ -192,7 +195,14 @@ impl ClientSession for EchoBroker {
                 Request::QueueDeclare(declare) => {
                     Reply::QueueDeclared { queue: declare.queue, messages: 0, consumers: 0 }
                 }
-                Request::OpenSession(_) => Reply::Session(Box::default()),
+                Request::OpenSession(_) => Reply::Session(Box::new(StoredSession {
+                    has_queues: [false, self.shared.has_session.load(Ordering::SeqCst)],
+                    can_save: true,
+                    ..StoredSession::default()
+                })),
+                Request::SaveSession(_) if !self.shared.has_session.load(Ordering::SeqCst) => {
+                    Reply::Refused(Error::new(320, "taken over"))
+                }
                 Request::ReadRetained { .. } => {
                     Reply::Retained { messages: Vec::new(), next: None }
                 }

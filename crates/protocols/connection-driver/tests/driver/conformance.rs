@@ -283,6 +283,29 @@ async fn an_mqtt_client_is_not_timed_out_while_it_waits_for_the_broker() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn each_step_of_mqtt_qos_2_waits_until_the_session_is_saved() {
+    for variant in variants().filter(|variant| variant.protocol == Protocol::Mqtt3) {
+        let (mut peer, server) = variant.start(4096, &MemoryBudget::default());
+        server.shared.has_session.store(true, Ordering::SeqCst);
+        peer.upgrade("").await;
+        peer.call(&variant.protocol.login()).await;
+        peer.send(b"\x34\x05\0\x01t\0\x01").await;
+        assert_eq!(peer.next().await, Received::Ack(1));
+        server.begin_outage(seconds(5));
+        peer.send(b"\x62\x02\0\x01").await;
+        peer.expect_silence().await;
+        assert_eq!(peer.next().await, Received::Ack(1));
+        server.shared.has_session.store(false, Ordering::SeqCst);
+        peer.send(b"\x62\x02\0\x02").await;
+        if variant.is_websocket {
+            assert_eq!(peer.next_websocket_frame().await, None);
+        } else {
+            assert_eq!(peer.next().await, Received::Closed);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_alarm_blocks_the_commit_of_a_stomp_transaction() {
     for variant in variants().filter(|variant| variant.protocol == Protocol::Stomp) {
         let (mut peer, server) = variant.connect().await;

@@ -247,7 +247,7 @@ fn parse_mqtt(input: &mut BytesMut, properties_len: usize) -> Option<Received> {
         0x90 => Received::Ready,
         0x30 => Received::Delivery(length - 3 - properties_len),
         0x32 => Received::Delivery(length - 5 - properties_len),
-        0x40 => Received::Ack(body[1]),
+        0x40 | 0x50 | 0x70 => Received::Ack(body[1]),
         0xd0 => Received::Heartbeat,
         0xe0 => Received::Error(format!("{:#x}", body[0])),
         first => panic!("unexpected packet {first:#x} {body:x?}"),

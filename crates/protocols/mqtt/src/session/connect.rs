@@ -1,19 +1,21 @@
 //! The start and the end of a connection.
 
+use bytes::Bytes;
 use client_api::mqtt::{CloseSession, OpenSession, SessionExpiry, StoredSession, Will};
 use client_api::request::{Error, Request};
 use connection_driver::protocol::{CHANNEL, Phase};
-use model::mqtt::{MAX_CLIENT_ID_BYTES, MAX_SESSION_STATE_BYTES};
+use model::mqtt::MAX_CLIENT_ID_BYTES;
 use model::refusal::{RefusalKind, code};
 use rmqtt_codec::types;
 use rmqtt_codec::v5::{self, ConnectAckReason as Refusal, DisconnectReasonCode, Packet};
 
 use super::publish::{MAX_TOPIC_ALIAS, RECEIVE_MAXIMUM};
-use super::{Action, Handover, Session};
+use super::state::Saving;
+use super::{Action, Session};
 use crate::message;
 use crate::packet::{self, Failure, Version};
 use crate::subscription::{Source, Subscription};
-use crate::window::{Origin, Progress, Stage};
+use crate::window::Stage;
 
 impl Session {
     pub(super) fn on_connect(&mut self, mut connect: v5::Connect) -> Result<(), Failure> {
@@ -115,7 +117,7 @@ impl Session {
             payload,
             properties: Some(properties),
         };
-        let publish = message::to_publish(&packet, &self.config.exchange, None, &self.core)?;
+        let publish = message::to_publish(&packet, &self.config.exchange, None, None, &self.core)?;
         Ok(Will { publish, delay_secs: will.will_delay_interval_sec.unwrap_or(0), keep_alive_secs })
     }
 
@@ -135,7 +137,7 @@ impl Session {
 
     /// Resumes the stored session, or starts one.
     pub(super) fn on_session_opened(&mut self, stored: StoredSession) {
-        let StoredSession { has_queues, subscriptions, state } = stored;
+        let StoredSession { has_queues, subscriptions, state, can_save, has_old_will } = stored;
         let is_present = has_queues.contains(&true);
         if let Some(Action::Accept(ack)) = self.actions.front_mut() {
             ack.session_present = is_present;
@@ -146,6 +148,7 @@ impl Session {
             self.window.last_id =
                 self.core.next_random().to_le_bytes().map(u16::from)[0] << 6 | 0xc000;
         }
+        self.publishes.has_tags = can_save;
         let mut actions = Vec::new();
         if !has_queues[1] && self.client.expiry != SessionExpiry::AT_CLOSE {
             // The queue is the record of the session, even without subscriptions.
@@ -177,23 +180,12 @@ impl Session {
             }
             self.subscriptions.insert(filter, subscription);
         }
+        actions.extend(has_old_will.then(|| Action::call(Request::AcceptSession)));
         self.run_first(actions);
         // The `CONNACK` of MQTT 3.1 cannot tell the client that its session is new.
         let has_ids = is_present || (self.client.may_hold_old_ids && self.version == Version::V3_1);
         self.client.may_hold_old_ids &= !has_ids;
-        let handover = model::codec::decode(&state).unwrap_or_else(|_| Handover {
-            sent: if has_ids && self.window.derives_ids {
-                Progress::unknown()
-            } else {
-                Progress::default()
-            },
-            ..Handover::default()
-        });
-        self.publishes.inherit(handover.received);
-        self.window.inherit(handover.sent);
-        for filter in handover.retained {
-            self.backlog.request_retained(filter);
-        }
+        self.load_state(state, has_ids && self.window.derives_ids);
     }
 
     pub(super) fn accept(&mut self, ack: Box<v5::ConnectAck>) {
@@ -204,6 +196,11 @@ impl Session {
             ));
         }
         (self.phase, self.client.has_session) = (Phase::Running, true);
+        if self.publishes.has_tags && self.window.derives_ids {
+            // The previous connection may have handed over tokens that it has not stored.
+            let has_tokens = !self.publishes.tokens.is_empty();
+            self.saving = if has_tokens { Saving::DueWithTokens } else { Saving::Done };
+        }
         self.core.timers.set_heartbeats(0, u64::from(self.client.keep_alive) * 1500);
         let released = self.window.inherited.iter().filter(|(_, it)| it.stage == Stage::Released);
         for id in released.map(|(id, _)| *id).collect::<Vec<_>>() {
@@ -230,27 +227,9 @@ impl Session {
         if !std::mem::take(&mut self.client.has_session) {
             return;
         }
-        // The client may also hold the IDs in flight for other messages.
-        let sent =
-            if self.client.may_hold_old_ids { Progress::unknown() } else { self.window.progress() };
-        let unacknowledged = self.window.in_flight.values().filter_map(|it| match &it.origin {
-            Origin::Retained(filter) if it.stage == Stage::Sent => Some(filter.clone()),
-            _ => None,
-        });
-        let mut handover = Handover {
-            received: self.publishes.awaiting_release(),
-            sent,
-            retained: self.backlog.retained_filters().chain(unacknowledged).collect(),
-        };
-        let mut state = model::codec::encode(&handover);
-        if state.len() > MAX_SESSION_STATE_BYTES {
-            handover.retained.clear();
-            state = model::codec::encode(&handover);
-        }
-        if self.client.expiry == SessionExpiry::AT_CLOSE {
-            state.clear();
-        }
         let (publish_will, expiry) = (self.client.publishes_will, self.client.expiry);
+        let state =
+            if expiry == SessionExpiry::AT_CLOSE { Bytes::new() } else { self.encode_state() };
         self.core.requests.push(Request::CloseSession(CloseSession {
             publish_will,
             expiry,

@@ -161,6 +161,7 @@ impl Session {
                 qos,
                 stage: Stage::Sent,
                 origin: Origin::Retained(filter),
+                tag: None,
                 fingerprint: None,
             };
             self.window.in_flight.insert(id, in_flight);
@@ -237,13 +238,23 @@ impl Session {
             }));
         }
         let seq = is_redeliverable.then_some(delivery.seq);
-        let fingerprint =
-            (is_redeliverable && qos == QoS::ExactlyOnce).then(|| window::fingerprint(delivery));
-        let (id, qos) = self.assign_id(seq, qos, fingerprint.filter(|_| delivery.redelivered))?;
+        let tag = if qos == QoS::ExactlyOnce { outgoing.tag() } else { None };
+        if let Some(tag) = tag
+            && self.window.has_finished(tag.key).map_err(|_| MustWait)?
+        {
+            return Ok(Some(Outcome::Accept));
+        }
+        let fingerprint = (is_redeliverable && qos == QoS::ExactlyOnce)
+            .then(|| tag.map_or_else(|| window::fingerprint(delivery), |tag| tag.key));
+        let may_be_known = delivery.redelivered || tag.is_some();
+        let (id, qos) = self.assign_id(seq, qos, fingerprint.filter(|_| may_be_known))?;
         let inherited = self.window.inherited.remove(&id);
         let stage = inherited.map_or(Stage::Sent, |it| it.stage);
-        (envelope.packet_id, envelope.dup) =
-            (Some((id, qos)), is_redeliverable && delivery.redelivered);
+        envelope.packet_id = Some((id, qos));
+        envelope.dup = is_redeliverable && (delivery.redelivered || inherited.is_some());
+        if let Some(tag) = tag.filter(|_| stage != Stage::Sent) {
+            self.window.history.insert(tag, self.core.timers.now());
+        }
         match stage {
             Stage::Completed => return Ok(Some(Outcome::Accept)),
             Stage::Sent if !self.write_publish(&outgoing, &envelope) => {
@@ -257,7 +268,7 @@ impl Session {
         self.counts.redelivered += u64::from(delivery.redelivered);
         self.window.in_flight.insert(
             id,
-            InFlight { qos, stage, origin: Origin::Queue(unsettled(delivery)), fingerprint },
+            InFlight { qos, stage, origin: Origin::Queue(unsettled(delivery)), tag, fingerprint },
         );
         Ok(None)
     }
@@ -267,7 +278,7 @@ impl Session {
         &mut self,
         seq: Option<Seq>,
         qos: QoS,
-        fingerprint: Option<u32>,
+        fingerprint: Option<u64>,
     ) -> Result<(NonZeroU16, QoS), MustWait> {
         self.window.assign_id(seq, qos, fingerprint).map_err(|wait| {
             if !wait.release.is_empty() {
@@ -314,6 +325,9 @@ impl Session {
             topics.extend((alias.is_some() && known.is_none()).then(|| outgoing.topic.clone()));
         }
         head.shrink_to(1024);
+        if let Some((_, QoS::ExactlyOnce)) = envelope.packet_id {
+            self.saving.request();
+        }
         fits
     }
 
@@ -328,7 +342,7 @@ impl Session {
             self.client.may_hold_old_ids = false;
         }
         if is_receipt && !is_refused {
-            let is_known = self.window.on_received(id);
+            let is_known = self.window.on_received(id, self.core.timers.now());
             self.write(Packet::PublishRelease(packet::release(id, is_known)));
         } else {
             let finished = self.window.in_flight.remove(&id);

@@ -12,12 +12,17 @@ use rmqtt_codec::types;
 use rmqtt_codec::v5::{DisconnectReasonCode as Reason, Packet, PublishAckReason, QoS};
 
 use super::Session;
+use super::state::Saving;
+use crate::history::Tag;
 use crate::message;
-use crate::packet::{self, Failure, Version};
+use crate::packet::{self, Failure, Header, Version};
 
 pub(super) const MAX_TOPIC_ALIAS: u16 = 16;
 /// How many unfinished publishes an MQTT 5 client may have.
 pub(super) const RECEIVE_MAXIMUM: NonZeroU16 = NonZeroU16::new(1024).expect("not zero");
+/// The publishers without a stored session count as one, because most never return. This is how
+/// many of their messages their nodes are expected to repeat.
+const UNSTORED_UNFINISHED: u16 = 64;
 
 #[derive(Debug)]
 struct Acknowledgement {
@@ -51,6 +56,11 @@ pub(super) struct Publishes {
     /// The cause of the latest nack, for the log.
     last_nack: String,
     received: BTreeMap<NonZeroU16, Received>,
+    /// Whether messages with QoS 2 get a [`Tag`].
+    pub(super) has_tags: bool,
+    /// A random number for each unconfirmed publish with QoS 2. It is stored before the message is
+    /// routed, so that the message has the same key if the client sends it again.
+    pub(super) tokens: BTreeMap<NonZeroU16, u64>,
     aliases: BTreeMap<NonZeroU16, String>,
 }
 
@@ -78,6 +88,16 @@ impl Publishes {
 
     pub(super) fn inherit(&mut self, ids: Vec<NonZeroU16>) {
         self.received.extend(ids.into_iter().map(|id| (id, Received::Inherited)));
+    }
+
+    /// The state of the publish that one with this ID repeats.
+    fn original(&self, id: NonZeroU16, dup: bool) -> Option<Received> {
+        // A client that has lost its own state starts again with IDs that it had used.
+        self.received.get(&id).copied().filter(|state| dup || *state != Received::Inherited)
+    }
+
+    fn needs_token(&self, (id, dup): (NonZeroU16, bool)) -> bool {
+        !self.tokens.contains_key(&id) && self.original(id, dup).is_none()
     }
 
     fn resolve_alias(&mut self, packet: &mut types::Publish) -> Result<(), Failure> {
@@ -111,6 +131,39 @@ impl Publishes {
 }
 
 impl Session {
+    /// Whether `input` starts with a publish whose token is not stored yet. The publishes behind it
+    /// get their tokens too, so that one write stores them all.
+    #[inline]
+    pub(super) fn awaits_token(&mut self, mut input: &[u8]) -> bool {
+        let Some(first) = packet::peek_exactly_once(input) else { return false };
+        if self.saving == Saving::Done || self.saving == Saving::Due {
+            if !self.publishes.needs_token(first) {
+                return false;
+            }
+            while let Ok(Some(header)) = Header::peek(input)
+                && let Some(packet) = input.split_off(..header.len)
+            {
+                let found = packet::peek_exactly_once(packet);
+                if let Some((id, _)) = found.filter(|it| self.publishes.needs_token(*it)) {
+                    self.publishes.received.remove(&id);
+                    self.publishes.tokens.insert(id, self.core.next_random());
+                }
+            }
+            self.saving = Saving::DueWithTokens;
+        }
+        self.saving == Saving::DueWithTokens
+    }
+
+    /// The tag of a publish with QoS 2, with its token in place of the key.
+    fn tag(&mut self, id: NonZeroU16) -> Tag {
+        let Some(&key) = self.publishes.tokens.get(&id) else {
+            let key = self.core.next_random();
+            return Tag { key, publisher: 0, unfinished: UNSTORED_UNFINISHED };
+        };
+        let unfinished = u16::try_from(self.publishes.received.len() + 1).unwrap_or(u16::MAX);
+        Tag { key, publisher: crc32fast::hash(self.client.id.as_bytes()), unfinished }
+    }
+
     pub(super) fn on_publish(&mut self, mut packet: types::Publish) -> Result<Step, Failure> {
         self.publishes.resolve_alias(&mut packet)?;
         let kind = if packet.qos == QoS::ExactlyOnce { AckKind::Received } else { AckKind::Ack };
@@ -123,9 +176,11 @@ impl Session {
             self.respond(id, kind, PublishAckReason::TopicNameInvalid);
             return Ok(Step::Consumed);
         }
+        let is_tagged = kind == AckKind::Received && self.publishes.has_tags;
+        let tag = packet.packet_id.filter(|_| is_tagged).map(|id| self.tag(id));
         let client_id = self.subscriptions.has_no_local().then_some(self.client.id.as_str());
         let mut publish =
-            message::to_publish(&packet, &self.config.exchange, client_id, &self.core)?;
+            message::to_publish(&packet, &self.config.exchange, client_id, tag, &self.core)?;
         if let Some(id) = packet.packet_id {
             if kind == AckKind::Received && !self.receive_once(id, packet.dup)? {
                 return Ok(Step::Consumed);
@@ -140,17 +195,13 @@ impl Session {
 
     /// Records a publish with QoS 2, and returns whether it is new.
     fn receive_once(&mut self, id: NonZeroU16, dup: bool) -> Result<bool, Failure> {
-        let received = &mut self.publishes.received;
-        // A client that has lost its own state starts again with IDs that it had used.
-        if let Some(&state) =
-            received.get(&id).filter(|state| dup || **state != Received::Inherited)
-        {
+        if let Some(state) = self.publishes.original(id, dup) {
             if state != Received::Unconfirmed {
                 self.respond(id, AckKind::Received, PublishAckReason::Success);
             }
             return Ok(false);
         }
-        let limit = usize::from(RECEIVE_MAXIMUM.get());
+        let (received, limit) = (&mut self.publishes.received, usize::from(RECEIVE_MAXIMUM.get()));
         let mut current = received.values().filter(|state| **state != Received::Inherited);
         if self.version == Version::V5
             && received.len() >= limit
@@ -199,10 +250,14 @@ impl Session {
     }
 
     fn acknowledge(&mut self, number: u64, reason: PublishAckReason) {
-        let Publishes { acknowledgements, received, .. } = &mut self.publishes;
+        let Publishes { acknowledgements, received, tokens, .. } = &mut self.publishes;
         let Some(acknowledgement) = acknowledgements.resolve(number) else { return };
         acknowledgement.reason = reason;
         if acknowledgement.kind == AckKind::Received {
+            // An MQTT 3 client repeats a refused message, which other queues may have accepted.
+            if self.version == Version::V5 || !is_refusal(reason) {
+                tokens.remove(&acknowledgement.id);
+            }
             if is_refusal(reason) {
                 received.remove(&acknowledgement.id);
             } else if let Some(state) = received.get_mut(&acknowledgement.id) {

@@ -50,6 +50,7 @@ pub(crate) struct Harness {
     pub(crate) session: Box<dyn Session>,
     /// 4 for MQTT 3.1.1, or 5.
     level: u8,
+    seed: u64,
     input: BytesMut,
     requests: Vec<String>,
     /// Each refuses the next request whose description starts with the text.
@@ -70,6 +71,7 @@ impl Harness {
         Self {
             session: mqtt::Session::boxed(config, 1),
             level,
+            seed: 1,
             input: BytesMut::new(),
             requests: Vec::new(),
             refusals: Vec::new(),
@@ -112,15 +114,19 @@ impl Harness {
         self.write(&[])
     }
 
-    /// Resumes the stored session without the state of its connection.
+    /// Resumes the stored session with only the state that its connection has saved.
     pub(crate) fn crash(&mut self) -> &mut Self {
-        self.stored.state.clear();
+        if !self.stored.can_save {
+            self.stored.state.clear();
+        }
         self.resume()
     }
 
     fn resume(&mut self) -> &mut Self {
         self.requests();
-        (self.session, self.input) = (mqtt::Session::boxed(Config::default(), 2), BytesMut::new());
+        self.seed += 1;
+        self.session = mqtt::Session::boxed(Config::default(), self.seed);
+        self.input = BytesMut::new();
         self.log_in(PERSISTENT)
     }
 
@@ -175,6 +181,11 @@ impl Harness {
         while let Some(request) = self.session.next_request(&mut self.input) {
             self.perform(request);
         }
+        if self.session.has_unsaved_state() {
+            self.requests.push("save".to_owned());
+            self.stored.state = self.session.save_state();
+            self.write(&[]);
+        }
         self
     }
 
@@ -225,7 +236,8 @@ impl Harness {
             binding_key: routing_key,
             arguments,
         };
-        let StoredSession { has_queues, subscriptions, state } = &mut self.stored;
+        let StoredSession { has_queues, subscriptions, state, can_save, has_old_will } =
+            &mut self.stored;
         match request {
             Request::Authenticate { .. } => return Reply::Authenticated { user: "u".into() },
             Request::OpenSession(open) => {
@@ -233,7 +245,9 @@ impl Harness {
                 return Reply::Session(Box::new(StoredSession {
                     has_queues: *has_queues,
                     subscriptions: subscriptions.clone(),
-                    state: std::mem::take(state),
+                    state: if *can_save { state.clone() } else { std::mem::take(state) },
+                    can_save: *can_save,
+                    has_old_will: *has_old_will,
                 }));
             }
             Request::QueueDeclare(declare) => {
@@ -367,6 +381,7 @@ fn describe(request: &Request) -> String {
         Request::ChannelOpen { .. } => "channel".to_owned(),
         Request::ChannelClosed { unsettled, .. } => format!("release {:?}", seqs(unsettled)),
         Request::OpenSession(it) => format!("session clean={} {}s", it.clean_start, it.expiry.0),
+        Request::AcceptSession => "accept".to_owned(),
         Request::CloseSession(it) => format!("close will={} {}s", it.publish_will, it.expiry.0),
         Request::QueueDeclare(it) => {
             let mut text = format!("declare {}", it.queue);

@@ -7,6 +7,7 @@
 )]
 
 mod connect;
+mod crash;
 mod deliver;
 mod harness;
 mod publish;

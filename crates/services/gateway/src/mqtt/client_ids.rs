@@ -94,6 +94,11 @@ impl ClientIds {
     }
 }
 
+/// A state that is too large is stored as a lost one.
+pub(super) fn storable(state: &[u8]) -> Vec<u8> {
+    if state.len() <= MAX_SESSION_STATE_BYTES { state.to_vec() } else { Vec::new() }
+}
+
 fn taken_over() -> Error {
     Error::locked(TAKEN_OVER)
 }
@@ -221,9 +226,7 @@ impl HeldClientId {
     }
 
     fn to_release(&self) -> Command {
-        let fits = self.state.len() <= MAX_SESSION_STATE_BYTES;
-        let state = if fits { self.state.to_vec() } else { Vec::new() };
-        Command::ReleaseClientId { claim: self.claim.clone(), state }
+        Command::ReleaseClientId { claim: self.claim.clone(), state: storable(&self.state) }
     }
 
     /// Whether the next owner is still waiting for this one to finish.

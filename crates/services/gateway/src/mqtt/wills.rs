@@ -13,7 +13,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use client_api::mqtt::{SessionExpiry, Will};
 use client_api::request::{Error, Publish, PublishOptions};
 use metadata::command::Command;
-use metadata::objects::client_claim::{ClientClaim, StoredWill};
+use metadata::objects::client_claim::{BRIEF_KEEP_ALIVE_SECS, ClientClaim, StoredWill};
 use model::id::ConnectionId;
 use model::message::Message;
 use model::refusal::RefusalKind;
@@ -144,8 +144,7 @@ impl GatewayContext {
             ClientClaim { owner, will: Some(Arc::new(will)), ..ClientClaim::clone(&old) }
         };
         let mut held = HeldClientId::new(&self, claim(None), record);
-        // With a short Keep Alive, other nodes soon continue if this one fails.
-        let command = Box::new(Command::ClaimClientId(claim(Some(2))));
+        let command = Box::new(Command::ClaimClientId(claim(Some(BRIEF_KEEP_ALIVE_SECS))));
         let fence = ClientClaim { will: None, ..ClientClaim::clone(&old) };
         let result = self.metadata_store.submit(Command::Fenced { claim: fence, command }).await;
         let Ok(state) = result.map(|outcome| outcome.session_state) else { return };

@@ -119,6 +119,24 @@ fn the_state_of_a_session_goes_to_the_next_claim_and_ends_with_its_queue() {
 }
 
 #[test]
+fn only_the_current_claim_saves_a_state_which_outlasts_further_claims() {
+    let mut state = two_nodes();
+    let save =
+        |node: u8| Command::SaveSession { claim: claim("c", node.into()), state: vec![node] };
+    assert!(state.check_features(&save(1)).is_err());
+    state.version = V2;
+    state.add_queue(&session_queues("c")[1]);
+    state.apply(Command::ClaimClientId(claim("c", 1))).unwrap();
+    apply(&mut state, save(1));
+    let mut state = reloaded(&state);
+    for node in [2, 3] {
+        let outcome = apply(&mut state, Command::ClaimClientId(claim("c", node)));
+        assert_eq!(outcome.session_state.as_deref(), Some(&[1][..]));
+    }
+    assert_eq!(state.expect_refusal(save(1)).code, code::CONNECTION_FORCED);
+}
+
+#[test]
 fn the_queue_for_qos_0_ends_with_the_other_queue_of_its_session() {
     let names = session_queues("qos1");
     for (deleted, remaining) in [(0, [false, true]), (1, [false, false])] {
