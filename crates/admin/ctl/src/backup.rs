@@ -49,8 +49,8 @@ const MAX_EXTRA_PASSES: u32 = 10;
 pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &BackupCommand) -> Result<()> {
     match command {
         BackupCommand::ExportDefinitions { file } => definitions::export(cx, file),
-        BackupCommand::ImportDefinitions { file, dry_run, skip_invalid } => {
-            definitions::import(cx, file, *dry_run, *skip_invalid)
+        BackupCommand::ImportDefinitions { file, loss, skip_invalid } => {
+            definitions::import(cx, file, loss, *skip_invalid)
         }
         BackupCommand::Backup(options) => back_up(cx, options),
         BackupCommand::Restore(options) => restore::run(cx, options),

@@ -5,7 +5,9 @@ use std::{fs, io};
 
 use admin_api::body::definitions::{ImportDryRun, ImportProgress, SkippedDefinition};
 use serde_json::{Map, Value};
+use ureq::http::Method;
 
+use crate::cli::{Formatter, LossOptions};
 use crate::client::{Lines, decode};
 use crate::exit::{CommandError, Exit, Result};
 use crate::output::{escape_controls, parse_json};
@@ -22,23 +24,29 @@ pub(crate) fn export(cx: &mut CommandContext<'_>, file: &Path) -> Result<()> {
 pub(crate) fn import(
     cx: &mut CommandContext<'_>,
     file: &Path,
-    dry_run: bool,
+    loss: &LossOptions,
     skip_invalid: bool,
 ) -> Result<()> {
     let text =
         if file == STDIO { io::read_to_string(io::stdin()) } else { fs::read_to_string(file) }?;
-    let body: Map<String, Value> = parse_json(&text)?;
+    let body = Value::Object(parse_json::<Map<String, Value>>(&text)?);
     let path = if skip_invalid { "definitions?skip_invalid=true" } else { "definitions" };
-    if dry_run {
+    let request = (Method::POST, path, Some(&body));
+    if loss.dry_run {
         let report: ImportDryRun = decode(&cx.client.post(&format!("dry-run/{path}"), &body)?)?;
         let columns = ["result", "vhost", "object", "changed_fields", "reason"];
         cx.print_columns(&report.objects, &columns)?;
         if !report.would_succeed {
             return Err(CommandError::data("the import would stop at the first refused object"));
         }
+        // Scripts read the lines of a plain table as objects, and earlier versions have no preview.
+        if cx.arguments.formatter == Formatter::PrettyTable {
+            let _unsupported = loss.guard(cx, &request);
+        }
         return Ok(());
     }
-    let path = format!("{path}{}progress=true", if skip_invalid { '&' } else { '?' });
+    let Some(path) = loss.guard(cx, &request)? else { return Ok(()) };
+    let path = format!("{path}{}progress=true", if path.contains('?') { '&' } else { '?' });
     let skipped = match cx.client.post_for_lines(&path, &text) {
         Ok(Some(lines)) => follow(cx, lines).map_err(incomplete)?,
         // RabbitMQ and version 0.3.0 report no progress.

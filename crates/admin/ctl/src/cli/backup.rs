@@ -24,9 +24,8 @@ pub enum BackupCommand {
     ImportDefinitions {
         /// Input file, or `-` for standard input.
         file: PathBuf,
-        /// Print what the import would do, without changing anything. Fails if the import would.
-        #[arg(long = "dry-run", alias = "dry_run")]
-        dry_run: bool,
+        #[command(flatten)]
+        loss: super::LossOptions,
         /// Skip and list malformed and refused objects instead of failing.
         #[arg(long = "skip-invalid")]
         skip_invalid: bool,

@@ -103,13 +103,14 @@ fn import_prints_its_progress_and_says_if_it_is_incomplete() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), "{}").unwrap();
     let args = ["import_definitions", file.path().to_str().unwrap()];
+    let run_ctl = |args: &[&str], response: &[_]| run_ctl(args, &[&[(404, "")], response].concat());
     let complete = r#"{"done":1,"total":2}
         {"done":2,"total":2,"skipped":[],"nodes_behind":["leveret@b"]}"#;
     let (exit, out, err, requests) = run_ctl(&args, &[(202, complete)]);
     assert_eq!(exit, Exit::Success);
     assert_eq!(out, "Processed 1 of 2 objects\nProcessed 2 of 2 objects\n");
     assert!(err.contains("not been applied on leveret@b"), "{err}");
-    assert_eq!(requests, ["POST /api/definitions?progress=true {}"]);
+    assert_eq!(requests[1], "POST /api/definitions?progress=true {}");
 
     for (body, expected) in [
         ("", Exit::Unavailable),

@@ -82,3 +82,26 @@ fn a_listing_prints_its_token_only_for_people() {
     assert!(out.ends_with("--shown 7-0\n"), "{out}");
     assert!(!run_ctl(&["browse_messages", "q"], &page).1.contains("7-0"));
 }
+
+#[test]
+fn an_import_is_counted_and_guarded() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), "{}").unwrap();
+    let import = |options: &[&str], responses: &[CannedResponse]| {
+        let command = ["import_definitions", "--skip-invalid", file.path().to_str().unwrap()];
+        let (exit, out, _, requests) = run_ctl(&[&command, options].concat(), responses);
+        assert_eq!(exit, Exit::Success);
+        (out, requests)
+    };
+    assert_eq!(import(&[], &[LOSS, (204, "")]).0.get(..COUNT.len()), Some(COUNT));
+    let (_, requests) = import(&["--shown", "0-0-9-40"], &[LOSS, (204, "")]);
+    assert_eq!(
+        requests[1],
+        "POST /api/definitions?skip_invalid=true&shown=0-0-9-40&progress=true {}"
+    );
+
+    let report = (200, r#"{"would_succeed":true,"objects":[]}"#);
+    let (out, _) = import(&["--dry-run", "--formatter", "pretty_table"], &[report, LOSS]);
+    assert!(out.contains(COUNT), "{out}");
+    import(&["--dry-run"], &[report, UNKNOWN]);
+}
