@@ -209,3 +209,26 @@ test("deleting a virtual host lists its queues, also those that are down", async
   await ui.submit("Delete", { "Type its name to confirm": "doomed" });
   await expect(cluster.api("GET", "vhosts/doomed")).rejects.toThrow("404");
 });
+
+test("deleting a shovel counts the backlog of its exchange", async ({ ui, amqp, cluster }) => {
+  await amqp.assertExchange("copied", "fanout");
+  // No binding matches at the destination, so the messages wait.
+  const value = {
+    "src-uri": "amqp://",
+    "src-exchange": "copied",
+    "dest-uri": "amqp://",
+    "dest-exchange": "amq.direct",
+  };
+  await cluster.api("PUT", "parameters/shovel/%2F/copier", { value });
+  const bindings = () => cluster.api("GET", "exchanges/%2F/copied/bindings/source");
+  await expect.poll(bindings).toHaveLength(1);
+  for (let n = 0; n < 4; n++) amqp.publish("copied", "unbound", Buffer.from("job"));
+  await amqp.waitForConfirms();
+
+  await ui.open("shovels?vhost=%2F");
+  await ui.click("Delete");
+  await expect(ui.rows("queues that lose messages")).toHaveText([/^shovel\.copier.*4$/]);
+  await ui.submit("Delete");
+  await expect.poll(bindings).toEqual([]);
+  await amqp.deleteExchange("copied");
+});

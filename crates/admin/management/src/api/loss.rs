@@ -192,7 +192,8 @@ async fn assess(cx: &RequestContext, removal: Removal) -> ApiResult<Assessment> 
 }
 
 async fn of_queue(cx: &RequestContext, queue: &Queue, loss: fn(&QueueStats) -> u64) -> Assessment {
-    let identity = identify(cx, queue).await;
+    // No message IDs are involved, so a restart of the queue does not matter.
+    let identity = [queue.id.0, 0];
     Assessment { identity, ..count(cx, vec![queue], |_, stats| exactly(stats.map(loss))).await }
 }
 
