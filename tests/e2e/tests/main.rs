@@ -68,6 +68,7 @@ mod requeue;
 mod retirement;
 mod routing;
 mod runbooks;
+mod set_aside;
 mod shovels;
 mod single_node;
 mod statistics;

@@ -90,6 +90,17 @@ impl Downtime {
     }
 }
 
+/// What the local node contributes to the settings of every queue.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct NodeDefaults {
+    /// For queues and consumers that do not set their own timeout.
+    pub consumer_timeout: Option<Millis>,
+    /// `mqtt.max_session_expiry`.
+    pub max_session_expiry: Option<Millis>,
+    /// The last long downtime of the node, while it can still hasten an expiry.
+    pub downtime: Option<Downtime>,
+}
+
 /// The back-off of requeued messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DelayedRetry {
@@ -196,8 +207,32 @@ pub struct Retention {
     pub max_bytes: Option<u64>,
     /// Time since arrival (`x-max-age`).
     pub max_age: Option<Millis>,
-    /// While set, nothing is removed. Only version 0.3.0 sets it, and its logs must replay unchanged.
-    pub is_suspended: bool,
+    pub exemption: Exemption,
+}
+
+/// What a stream keeps beyond its limits. The first two variants encode like a `bool`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Exemption {
+    #[default]
+    Nothing,
+    /// Only version 0.3.0 sets this, and its logs must replay unchanged.
+    Everything,
+    /// The downtime does not count towards the age of the messages whose removal it would hasten.
+    Downtime(Downtime),
+}
+
+impl Retention {
+    /// When a message that arrived at `arrived_at` is too old.
+    pub fn deadline(&self, arrived_at: Timestamp) -> Option<Timestamp> {
+        let deadline = arrived_at + self.max_age?;
+        match self.exemption {
+            Exemption::Everything => None,
+            Exemption::Downtime(it) if it.has_hastened(arrived_at, deadline) => {
+                Some(deadline + it.duration())
+            }
+            Exemption::Nothing | Exemption::Downtime(_) => Some(deadline),
+        }
+    }
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Sets [`runtime::clock`] from the clocks of all nodes, and saves it for the next boot (ADR 0084).
 
 mod agreement;
+mod downtime;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,6 +13,7 @@ use futures_util::future::join_all;
 use journal::{atomic_file, disk};
 use model::codec;
 use model::id::NodeId;
+use model::settings::Downtime;
 use model::time::{Millis, Timestamp};
 use parking_lot::Mutex;
 use runtime::clock;
@@ -40,6 +42,7 @@ pub struct ClusterClock {
     directory: PathBuf,
     /// The last time that an earlier boot has saved.
     saved_time: u64,
+    downtime: Option<Downtime>,
     /// Serialises writes of the file, and holds whether the last one failed.
     has_write_failed: Mutex<bool>,
     skew_ms: AtomicI64,
@@ -57,8 +60,11 @@ impl ClusterClock {
                 Record::default()
             }),
         };
-        clock::reset(Timestamp(record.estimate(clock::system_time_ms())));
+        let now = Timestamp(record.estimate(clock::system_time_ms()));
+        clock::reset(now);
+        let saved = if record == Record::default() { now } else { Timestamp(record.time) };
         Self {
+            downtime: downtime::open(directory, Downtime { from: saved, to: now }),
             directory: directory.to_owned(),
             saved_time: record.time,
             has_write_failed: Mutex::new(false),
@@ -71,6 +77,11 @@ impl ClusterClock {
     /// milliseconds.
     pub fn skew_ms(&self) -> i64 {
         self.skew_ms.load(Ordering::Relaxed)
+    }
+
+    /// The last long downtime according to this node's clock, while it can still hasten an expiry.
+    pub fn downtime(&self) -> Option<Downtime> {
+        self.downtime
     }
 
     fn read(&self) -> Reading {

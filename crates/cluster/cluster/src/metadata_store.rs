@@ -35,6 +35,7 @@ use metadata::store::{KvStore, StoreError, WriteOp};
 use metadata::vhost_defaults::VhostDefaults;
 use model::id::{NodeId, QueueId};
 use model::sequencing::{DedupTable, NodeBoot, SeqCheck};
+use model::settings::NodeDefaults;
 use model::time::Millis;
 use model::version;
 use parking_lot::Mutex;
@@ -83,8 +84,7 @@ pub struct LocalNode {
     /// Default queue type of a new virtual host that does not specify one.
     pub default_queue_type: QueueKind,
     pub vhost_defaults: VhostDefaults,
-    /// Default for queues and consumers that do not set their own timeout.
-    pub consumer_timeout: Option<Millis>,
+    pub queue_defaults: NodeDefaults,
     /// How long the requests of clients wait for a majority: `quorum_queue.publish_timeout`.
     pub outage_timeout: Duration,
     /// Memory limit for declared objects, in bytes; see [`State::check_limits`].

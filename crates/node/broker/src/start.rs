@@ -49,6 +49,7 @@ use metadata::store::{CALLER_KEY_PREFIX, KvStore, StoreError};
 use model::address::qualified_node_name;
 use model::id::{KeyspaceId, QueueId, Seq};
 use model::sequencing::NodeBoot;
+use model::settings::NodeDefaults;
 use model::time::Millis;
 use mover::Mover;
 use mover::shovel::supervisor::Supervisor;
@@ -420,7 +421,11 @@ impl OpenedStorage {
                 default_locator: self.config.queue_leader_locator,
                 default_queue_type: self.config.default_queue_type,
                 vhost_defaults: self.config.vhost_defaults.clone(),
-                consumer_timeout: self.config.consumer_timeout.map(Millis::from),
+                queue_defaults: NodeDefaults {
+                    consumer_timeout: self.config.consumer_timeout.map(Millis::from),
+                    max_session_expiry: self.config.mqtt.max_session_expiry.map(Millis::from),
+                    downtime: self.clock.downtime(),
+                },
                 outage_timeout: self.config.quorum_queues.publish_timeout,
                 capacity: self.resource_limits.metadata_capacity().into(),
                 allowance: Arc::new(DeclarationAllowance::new(
@@ -487,7 +492,7 @@ impl OpenedStorage {
         let cluster = Arc::clone(&subsystems.cluster);
         let state = metadata_store.finish_startup(|state| {
             for queue in state.all_queues().filter(|queue| !queue.is_local_to(local.node)) {
-                let spec = QueueSpec::new(state, queue, metadata_store.local_node.consumer_timeout);
+                let spec = QueueSpec::new(state, queue, metadata_store.local_node.queue_defaults);
                 let open = ShardCommand::Open(Box::new(spec));
                 shards.post(queue.id, Batch::single(open));
             }
@@ -605,7 +610,7 @@ impl OpenedStorage {
         };
         let revocation = gateway::revocation::run(Arc::clone(&gateway));
 
-        let (delete_tx, delete_rx) = mpsc::unbounded_channel();
+        let (reaper_tx, reaper_rx) = mpsc::unbounded_channel();
         let shard_count = shards.len() as u64;
         let body_budget = MemoryUsage {
             cached: resource_limits.message_cache / shard_count,
@@ -629,7 +634,7 @@ impl OpenedStorage {
                 cluster: Arc::clone(&subsystems.queues) as _,
                 publish_timeout: Millis::from(node.config.quorum_queues.publish_timeout),
                 ack_delay: Millis::from(node.config.journal.sync_delay),
-                delete_requests: delete_tx.clone(),
+                reaper_requests: reaper_tx.clone(),
             });
             let host = Arc::clone(&subsystems.queues);
             let shard = queue_types::new_shard(cx, host, queues, base_seq).run();
@@ -645,7 +650,7 @@ impl OpenedStorage {
             shards: Arc::clone(&shards),
             pairs: self.pairs,
             totals: Arc::clone(&totals),
-            delete_requests: delete_tx,
+            reaper_requests: reaper_tx,
             failed: failed.clone(),
             alarms: Arc::clone(&resource_alarms),
             body_budget,
@@ -659,7 +664,7 @@ impl OpenedStorage {
         let (stop_pairs, stop_pairs_rx) = oneshot::channel();
         let alarm_forwarder = forward_alarms(alarms, Arc::clone(&resource_alarms));
         let ballast = ballast::maintain(data_dir.clone());
-        let queue_reaper = Arc::clone(&gateway).run_queue_reaper(delete_rx);
+        let queue_reaper = Arc::clone(&gateway).run_queue_reaper(reaper_rx);
         let losses = integrity::record_discards(data_dir.clone(), Arc::clone(&totals.discards));
         let limits = node.resource_limits.subscribe();
         let monitor = crate::limits::run_monitor(sampler, limits, alarms_sender, usage_sender);
@@ -825,7 +830,7 @@ fn restore_queues(
         if !queue.is_local_to(metadata_store.local_id()) {
             continue;
         }
-        let spec = QueueSpec::new(state, queue, metadata_store.local_node.consumer_timeout);
+        let spec = QueueSpec::new(state, queue, metadata_store.local_node.queue_defaults);
         let next = highest.get(&keyspace).map_or(Seq(1), |highest| highest.next());
         let mark = marks.map(|marks| marks.get(&queue.id).copied().unwrap_or(Seq(0)));
         queues.insert(keyspace, ClassicQueue::for_recovery(spec, next, mark, now));

@@ -220,6 +220,11 @@ impl<'a> Properties<'a> {
         self.delivery_mode == Some(2)
     }
 
+    /// Whether the publisher asked for transience. Most clients ask for neither by default.
+    pub fn is_transient(&self) -> bool {
+        self.delivery_mode == Some(1)
+    }
+
     /// The value of a header.
     pub fn header(&self, name: &str) -> Option<Value<'a>> {
         table::get(self.headers?, name)

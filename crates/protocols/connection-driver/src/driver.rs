@@ -283,7 +283,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
             match request {
                 Request::Publish(publish) => {
                     let channel = publish.channel;
-                    if !self.broker.can_publish_at_once() || publish.is_retained() {
+                    if !self.broker.can_publish_at_once(&publish) {
                         self.publish_or_hold(publish, now).await;
                     } else if let Err(error) = self.broker.publish(publish) {
                         self.session.on_publish_refused(channel, error);

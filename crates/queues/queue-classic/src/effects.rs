@@ -4,7 +4,7 @@ use client_api::request::{CreditRequest, Event};
 use model::cancel::CancelReason;
 use queue_core::effect::Effect;
 use queue_shard::body_cache::CachedBody;
-use queue_shard::context::{DeleteRequest, ShardContext};
+use queue_shard::context::{ReaperRequest, ShardContext};
 use queue_shard::forwarder::Cause;
 
 use super::outgoing::{PendingDelivery, Recipient};
@@ -81,7 +81,7 @@ impl ClassicQueue {
                 Effect::TimedOut { consumer, returned } => {
                     self.on_consumer_timeout(cx, consumer, returned);
                 }
-                Effect::Expired => cx.request_delete(self.spec.id, DeleteRequest::Expired),
+                Effect::Expired => cx.ask_reaper(self.spec.id, ReaperRequest::Expired),
                 Effect::LastConsumerGone => self.on_last_consumer_gone(cx),
             }
         }

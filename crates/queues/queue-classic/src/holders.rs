@@ -9,7 +9,7 @@ use model::time::Millis;
 use queue_core::command::{Command as CoreCommand, Detach, Reply as CoreReply};
 use queue_core::queue::browse::HolderId;
 use queue_shard::command::{ConsumeRequest, ConsumeResult, MoveCommand, MoveStep, Settlement};
-use queue_shard::context::{DeleteRequest, ShardContext};
+use queue_shard::context::{ReaperRequest, ShardContext};
 use queue_shard::credit::BaseCredit;
 use queue_shard::discards::DiscardReason;
 use queue_shard::outboxes::OutboxId;
@@ -341,7 +341,7 @@ impl ClassicQueue {
     }
 
     fn request_auto_delete(&self, cx: &ShardContext) {
-        cx.request_delete(self.spec.id, DeleteRequest::Unused);
+        cx.ask_reaper(self.spec.id, ReaperRequest::Unused);
     }
 
     /// Detaches connections that ended without reporting what they held. See [`Detach::failed`].

@@ -25,7 +25,7 @@ use queue_shard::command::{
     Batch, Command, DeleteConditions, DeleteResult, Enqueue, InternalEvent, QueueCounts, QueueOp,
     ShardEvent, send_reply,
 };
-use queue_shard::context::{DeleteRequest, ShardContext};
+use queue_shard::context::{ReaperRequest, ShardContext};
 use queue_shard::queue_type::{Enqueued, Publisher, QueueType};
 use queue_shard::read_retry::READ_RETRY_DELAY;
 use queue_shard::rpc::command::QueueCommand;
@@ -287,7 +287,7 @@ impl ClassicQueues {
                 if let DeleteResult::Deleted(_) = result {
                     self.on_deleted(cx, id, Stopping);
                     let term = self.transport.local_boot().boot;
-                    cx.request_delete(id, DeleteRequest::Stopped { term });
+                    cx.ask_reaper(id, ReaperRequest::Stopped { term });
                 }
                 reply_to.send(Reply::Deleted(result));
             }

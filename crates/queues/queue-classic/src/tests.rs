@@ -156,7 +156,7 @@ pub(super) fn test_context() -> (ShardContext, Arc<Inbox>) {
         cluster: Arc::<RecordingTransport>::default(),
         publish_timeout: Millis(1),
         ack_delay: Millis(0),
-        delete_requests: tokio::sync::mpsc::unbounded_channel().0,
+        reaper_requests: tokio::sync::mpsc::unbounded_channel().0,
     });
     (cx, inbox)
 }

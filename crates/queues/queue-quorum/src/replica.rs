@@ -45,7 +45,7 @@ use queue_core::queue::Queue;
 use queue_shard::body_cache::{BodyCache, CachedBody, MemoryUsage};
 use queue_shard::cc_bcc;
 use queue_shard::command::Settlement;
-use queue_shard::context::{DeleteRequest, ShardContext};
+use queue_shard::context::{ReaperRequest, ShardContext};
 use queue_shard::dead_letter::with_header;
 use queue_shard::forwarder::{Cause, Forwarder};
 use queue_shard::memory::PoolKind;
@@ -323,7 +323,7 @@ impl Replica {
     /// again, because the node of the last one may have failed.
     pub(crate) fn request_removal(&self, cx: &ShardContext, queue: QueueId) {
         if self.leader.is_some() && self.machine.is_deleted() {
-            cx.request_delete(queue, DeleteRequest::Stopped { term: 0 });
+            cx.ask_reaper(queue, ReaperRequest::Stopped { term: 0 });
         }
     }
 
@@ -767,7 +767,7 @@ impl Replica {
             Effect::LastConsumerGone | Effect::DeadLettersPurged => {}
             Effect::Expired => {
                 if self.leader.is_some() {
-                    cx.request_delete(queue, DeleteRequest::Expired);
+                    cx.ask_reaper(queue, ReaperRequest::Expired);
                 }
             }
         }

@@ -34,7 +34,7 @@ const IDLE_SHARE_DIVISOR: u64 = 128;
 
 /// A request from a shard to the queue reaper.
 #[derive(Debug)]
-pub enum DeleteRequest {
+pub enum ReaperRequest {
     /// An auto-delete queue has lost its last consumer.
     Unused,
     /// The queue has been idle for longer than `x-expires`.
@@ -43,6 +43,8 @@ pub enum DeleteRequest {
     /// again after `term`: the boot of its home node, or the activation of its journal. A queue with
     /// a Raft group never does, and reports 0.
     Stopped { term: u64 },
+    /// The queue has messages to set aside, and its virtual host has no store for them.
+    NeedsStore,
 }
 
 /// The shard state that is passed to every queue operation.
@@ -79,7 +81,7 @@ pub struct ShardContext {
     pub publish_timeout: Millis,
     /// How long a quorum queue may wait before it replicates consumer acknowledgements.
     pub ack_delay: Millis,
-    pub delete_requests: UnboundedSender<(QueueId, DeleteRequest)>,
+    pub reaper_requests: UnboundedSender<(QueueId, ReaperRequest)>,
     pub totals: Arc<Totals>,
     /// The confirms of the current batch, each with whether it must wait for a journal sync.
     pub batch_confirms: Vec<(PendingConfirms, bool)>,
@@ -111,7 +113,7 @@ pub struct ShardConfig {
     pub cluster: Arc<dyn ClusterStatus>,
     pub publish_timeout: Millis,
     pub ack_delay: Millis,
-    pub delete_requests: UnboundedSender<(QueueId, DeleteRequest)>,
+    pub reaper_requests: UnboundedSender<(QueueId, ReaperRequest)>,
 }
 
 impl ShardContext {
@@ -138,7 +140,7 @@ impl ShardContext {
             cluster: config.cluster,
             publish_timeout: config.publish_timeout,
             ack_delay: config.ack_delay,
-            delete_requests: config.delete_requests,
+            reaper_requests: config.reaper_requests,
             totals: config.totals,
             batch_confirms: Vec::new(),
             batch_replies: Vec::new(),
@@ -219,8 +221,8 @@ impl ShardContext {
         self.pinned_buffers.pop_front()
     }
 
-    pub fn request_delete(&self, queue: QueueId, request: DeleteRequest) {
+    pub fn ask_reaper(&self, queue: QueueId, request: ReaperRequest) {
         // The send fails only during shutdown.
-        drop(self.delete_requests.send((queue, request)));
+        drop(self.reaper_requests.send((queue, request)));
     }
 }

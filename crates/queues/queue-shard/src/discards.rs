@@ -2,6 +2,7 @@
 //!
 //! [`Discards::record`] is the only function that counts a discard, for all protocols and queue types.
 
+mod departed;
 mod recent;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,6 +26,7 @@ use queue_core::settings::{Semantics, Settings};
 use runtime::memory::Reservation;
 use tokio::sync::Notify;
 
+pub use self::departed::DepartedQueues;
 use self::recent::RecentDiscards;
 pub use self::recent::Sample;
 use crate::command::{Batch, Command, QueueOp};
@@ -61,7 +63,8 @@ impl<'a> From<&'a QueueSpec> for Origin<'a> {
     fn from(queue: &'a QueueSpec) -> Self {
         let is_internal =
             matches!(queue.settings, TypeSettings::Delay(_) | TypeSettings::Retained(_));
-        let is_private = is_internal || !queue.durable;
+        let is_store = &*queue.name == model::set_aside::QUEUE;
+        let is_private = is_internal || is_store || !queue.durable;
         Self { vhost: &queue.vhost, source: Source::Queue(&queue.name), is_private }
     }
 }
@@ -83,6 +86,7 @@ pub struct RejectedCopies {
 /// The node's recent discards, and the atomic counters behind [`DiscardCounters`].
 #[derive(Debug, Default)]
 pub struct Discards {
+    pub departed: DepartedQueues,
     recent: Mutex<RecentDiscards>,
     /// By virtual host and exchange.
     rejected_copies: Mutex<BTreeMap<Name, BTreeMap<Name, RejectedCopies>>>,

@@ -8,6 +8,9 @@
 //!     └─ unroutable ◄─┘ at-least-once; routed again when the routes change
 //! ```
 //!
+//! A letter that would otherwise be dropped is routed once more, to the [store](model::set_aside) of
+//! its virtual host, which it waits for like an at-least-once dead letter.
+//!
 //! The queue's state machine owns the letters, as a [`Backlog`], and the journal holds their bodies.
 //! The forwarder holds only sequence numbers and is rebuilt after a restart or an election. Its
 //! owner calls [`Forwarder::pump`], reads the bodies in [`Forwarder::missing_bodies`], and applies
@@ -16,6 +19,7 @@
 mod lane;
 mod pacer;
 mod route;
+mod set_aside;
 #[cfg(test)]
 mod tests;
 
@@ -26,6 +30,8 @@ use std::time::Duration;
 use metadata::routes::RouteResult;
 use model::id::{QueueId, Seq};
 use model::message::Message;
+use model::set_aside::Reason;
+use model::settings::Safeguards;
 use model::time::{Millis, Timestamp};
 use queue_core::effect::DeadLetterReason;
 use queue_core::queue::Queue;
@@ -85,20 +91,22 @@ pub enum Cause {
     Due,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct PendingLetter {
     seq: Seq,
     cause: Cause,
+    /// Set once the letter is bound for the store.
+    set_aside: Option<Reason>,
 }
 
 /// Decides the fate of a letter that cannot be delivered. An unavailable target is always retried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ForwardMode {
-    /// Drops a dead letter that is refused or unroutable.
+    /// Gives up a dead letter that is refused or unroutable.
     AtMostOnce,
     /// Keeps a dead letter that is refused or unroutable.
     AtLeastOnce,
-    /// Keeps a due message that is refused, and drops one that is unroutable.
+    /// Keeps a due message that is refused, and gives up one that is unroutable.
     Delayed,
 }
 
@@ -110,6 +118,10 @@ pub trait Backlog: std::fmt::Debug {
     fn letter_bytes(&self, seq: Seq) -> Option<u32>;
 
     fn totals(&self) -> MessageTotals;
+
+    fn safeguards(&self) -> Option<Safeguards> {
+        None
+    }
 }
 
 impl Backlog for Queue {
@@ -127,6 +139,10 @@ impl Backlog for Queue {
 
     fn totals(&self) -> MessageTotals {
         MessageTotals { messages: self.dead_letter_count(), bytes: self.dead_letter_bytes() }
+    }
+
+    fn safeguards(&self) -> Option<Safeguards> {
+        self.settings().safeguards
     }
 }
 
@@ -242,6 +258,8 @@ struct Fanout {
     /// Sorted; includes the targets that have already given a final result.
     targets: Vec<QueueId>,
     unsettled: usize,
+    /// Whether a target has refused the letter, which is set aside once the others have answered.
+    is_refused: bool,
 }
 
 /// The state of one call to [`Forwarder::send`].
@@ -292,13 +310,13 @@ pub struct Forwarder {
 
 impl Forwarder {
     pub fn push(&mut self, seq: Seq, cause: Cause) {
-        self.unrouted.push_back(PendingLetter { seq, cause });
+        self.unrouted.push_back(PendingLetter { seq, cause, set_aside: None });
     }
 
     /// Adds a letter that an earlier leader has forwarded to the sorted targets `confirmed`.
     pub fn resume(&mut self, seq: Seq, cause: Cause, confirmed: &[QueueId]) {
         if !confirmed.is_empty() {
-            self.fanouts.insert(seq, Fanout { targets: confirmed.to_vec(), unsettled: 0 });
+            self.fanouts.insert(seq, Fanout { targets: confirmed.to_vec(), ..Fanout::default() });
         }
         self.push(seq, cause);
     }
@@ -381,10 +399,10 @@ impl Forwarder {
         let Some(lane) = self.lanes.get_mut(&target) else { return };
         let mode = source.mode();
         let refusal = (accepted == Some(false)).then(|| route::target_settings(cx, target));
-        let retry = accepted.is_none() || (refusal.is_some() && mode != ForwardMode::AtMostOnce);
-        if !lane.on_result(cx.now, seq, retry) {
-            return;
-        }
+        let Some(letter) = lane.in_flight(seq) else { return };
+        let must_arrive = mode != ForwardMode::AtMostOnce || letter.set_aside.is_some();
+        let retry = accepted.is_none() || (refusal.is_some() && must_arrive);
+        lane.on_result(cx.now, seq, retry);
         lane.is_refused = retry && refusal.is_some();
         if retry {
             // A message that can never fit must not block the smaller ones behind it.
@@ -397,18 +415,26 @@ impl Forwarder {
             }
             return;
         }
-        if refusal.is_some() {
+        let mut is_refused = refusal.is_some() && source.sets_aside(cx);
+        if refusal.is_some() && !is_refused {
             let message = source.bodies.get(seq).map(|body| &body.message);
             self.record_drop(cx, source, DiscardReason::DeadLetterRefused, message);
         }
-        if let Some(fanout) = self.fanouts.get_mut(&seq)
-            && fanout.unsettled > 1
-        {
-            fanout.unsettled -= 1;
-            if !matches!(source.spec.settings, TypeSettings::Classic(_)) {
-                self.unreported.insert((seq, target));
+        if let Some(fanout) = self.fanouts.get_mut(&seq) {
+            fanout.is_refused |= is_refused;
+            if fanout.unsettled > 1 {
+                fanout.unsettled -= 1;
+                // The next leader must see the refusal for itself.
+                if !is_refused && !matches!(source.spec.settings, TypeSettings::Classic(_)) {
+                    self.unreported.insert((seq, target));
+                }
+                return;
             }
-            return;
+            is_refused = fanout.is_refused;
+        }
+        if is_refused {
+            let letter = self.redirect(letter, Reason::DeadLetterRefused);
+            return self.unrouted.push_back(letter);
         }
         self.finish(seq);
         if mode == ForwardMode::AtLeastOnce {
@@ -574,7 +600,7 @@ impl Forwarder {
         }
     }
 
-    /// Builds and routes a dead letter. `None`: the queue no longer has a dead letter exchange.
+    /// Builds and routes a dead letter. `None`: the queue has no dead letter exchange.
     fn route<'p>(
         &mut self,
         cx: &mut ShardContext,
@@ -588,13 +614,13 @@ impl Forwarder {
             self.deadline = Some(cx.now + Millis(1));
             return Err(SendBlocked::Throttled);
         }
-        let Some(exchange) = source.exchange() else {
+        let Some(exchange) = source.exchange().or(letter.set_aside.map(|_| "")) else {
             pass.steps += 1;
             return Ok(None);
         };
         // Only waits for free capacity: each copy is charged when it is published.
         drop(cx.reserve(PoolKind::DeadLetters, source.spec.id, 0).ok_or(SendBlocked::Throttled)?);
-        if pass.routed.as_ref().is_none_or(|routed| routed.seq != letter.seq) {
+        if pass.routed.as_ref().is_none_or(|routed| routed.letter != letter) {
             let body = source.bodies.get(letter.seq).ok_or(SendBlocked::MissingBody)?;
             let routed = RoutedLetter::new(cx, source.spec, exchange, letter, &body.message);
             pass.routed = Some(routed);
@@ -650,14 +676,20 @@ impl Forwarder {
             if fanout.targets.len() > 1 {
                 self.fanouts.insert(letter.seq, fanout);
             }
+        } else if letter.set_aside.is_some() {
+            self.wait_for_store(cx, source, letter);
         } else if is_too_expensive || is_unroutable && keeps_unroutable {
             self.routing.keeps_unroutable |= keeps_unroutable;
             self.unroutable.push(letter);
             if !fanout.targets.is_empty() {
                 self.fanouts.insert(letter.seq, fanout);
             }
-        } else if !fanout.targets.is_empty() {
+        } else if !fanout.targets.is_empty() && !fanout.is_refused {
             self.finish(letter.seq);
+        } else if source.sets_aside(cx) {
+            let reason = source.reason_to_set_aside(letter.cause, routed, fanout.is_refused);
+            let letter = self.redirect(letter, reason);
+            self.unrouted.push_front(letter);
         } else {
             if let Some(routed) = routed {
                 self.record_drop(cx, source, routed.discard_reason, Some(routed.content.message()));
@@ -749,7 +781,7 @@ impl Forwarder {
         {
             let cause = format!("target queue '{}' is unavailable or full", target.name);
             self.warn_pending(cx, source, &cause);
-        } else if !self.unroutable.is_empty() {
+        } else if self.unroutable.iter().any(|letter| letter.set_aside.is_none()) {
             self.warn_pending(
                 cx,
                 source,

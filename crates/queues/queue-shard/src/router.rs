@@ -47,11 +47,12 @@ impl Router {
         Arc::ptr_eq(&self.state.load(), state)
     }
 
-    /// Reads the options of a message built by the broker, without validating its properties.
+    /// Reads the options of a message that the broker forwards, without validating its properties.
+    /// It may have been confirmed, so it is persistent unless it says otherwise.
     pub fn delivery_options(message: &Message) -> DeliveryOptions {
         let properties = Properties::parse(message.properties()).unwrap_or_default();
         DeliveryOptions {
-            persistent: properties.is_persistent(),
+            persistent: !properties.is_transient(),
             priority: properties.priority,
             ttl: properties.expiration.and_then(|text| parse_expiration(text).ok()),
         }

@@ -3,9 +3,9 @@
 use metadata::effective::QueueSettings;
 use metadata::objects::Name;
 use metadata::objects::queue::{Queue, QueueKind};
-use model::settings::{Deduplication, Retention};
+use model::settings::{Deduplication, Exemption, NodeDefaults, Retention, Safeguards};
 use model::time::Millis;
-use model::version;
+use model::{mqtt, version};
 use queue_core::settings::{Semantics, Settings};
 use serde::{Deserialize, Serialize};
 
@@ -52,11 +52,7 @@ pub struct RetainedSettings {
 
 impl TypeSettings {
     /// Selects the `effective` settings that apply to the type of `queue`.
-    pub(crate) fn new(
-        queue: &Queue,
-        effective: &QueueSettings,
-        default_consumer_timeout: Option<Millis>,
-    ) -> Self {
+    pub(crate) fn new(queue: &Queue, effective: &QueueSettings, defaults: NodeDefaults) -> Self {
         if let Some(exchange) = &queue.delayed_exchange {
             return Self::Delay(DelaySettings {
                 exchange: Name::clone(exchange),
@@ -82,10 +78,14 @@ impl TypeSettings {
             scheduling: effective.scheduling.clone(),
             max_priority: effective.max_priority,
             single_active_consumer: effective.single_active_consumer,
-            consumer_timeout: effective.consumer_timeout.or(default_consumer_timeout),
+            consumer_timeout: effective.consumer_timeout.or(defaults.consumer_timeout),
             auto_delete: queue.auto_delete,
             semantics,
-            safeguards: effective.safeguards,
+            safeguards: effective.safeguards.map(|safeguards| Safeguards {
+                is_expiry_imposed: is_expiry_imposed(queue, effective, defaults),
+                unverified_downtime: defaults.downtime.filter(|_| !safeguards.is_store),
+                ..safeguards
+            }),
         };
         let deduplication = effective.deduplication.clone();
         match queue.kind {
@@ -97,7 +97,7 @@ impl TypeSettings {
                 retention: Retention {
                     max_bytes: effective.max_bytes,
                     max_age: effective.max_age,
-                    is_suspended: false,
+                    exemption: defaults.downtime.map_or(Exemption::Nothing, Exemption::Downtime),
                 },
                 // A forced shrink gives the group a new address.
                 shrink_epoch: queue.members.first().map_or(0, |member| member.group),
@@ -116,7 +116,16 @@ impl TypeSettings {
 
     /// The lowest cluster version that can store these settings.
     pub fn version(&self) -> u8 {
-        self.queue().and_then(|queue| queue.safeguards).map_or(version::INITIAL, |_| version::V2)
+        let is_guarded = match self {
+            Self::Stream(stream) => matches!(stream.retention.exemption, Exemption::Downtime(_)),
+            _ => self.safeguards().is_some(),
+        };
+        if is_guarded { version::V2 } else { version::INITIAL }
+    }
+
+    /// See [`Settings::safeguards`].
+    pub fn safeguards(&self) -> Option<Safeguards> {
+        self.queue()?.safeguards
     }
 
     /// `None` if duplicates are accepted.
@@ -137,6 +146,17 @@ impl TypeSettings {
     pub fn consumer_timeout(&self) -> Option<Millis> {
         self.queue()?.consumer_timeout
     }
+}
+
+/// Whether `queue` belongs to an MQTT session whose expiry is the node's maximum, or the default
+/// that was in force when it last connected. A client that has asked for exactly that time cannot
+/// be told from one that has asked for more.
+fn is_expiry_imposed(queue: &Queue, effective: &QueueSettings, defaults: NodeDefaults) -> bool {
+    const DEFAULT: Millis = Millis(24 * 3_600_000);
+    let is_maximum = |expires| expires == DEFAULT || Some(expires) == defaults.max_session_expiry;
+    mqtt::is_subscription_queue(&queue.name)
+        && effective.expires.is_some_and(is_maximum)
+        && !effective.effective_policy_definition.contains_key("expires")
 }
 
 impl From<Settings> for TypeSettings {

@@ -9,7 +9,7 @@ use metadata::objects::queue::{Location, Queue};
 use metadata::state::State;
 use model::id::{NodeId, QueueId};
 use model::sequencing::NodeBoot;
-use model::time::Millis;
+use model::settings::NodeDefaults;
 
 use crate::settings::TypeSettings;
 
@@ -31,9 +31,13 @@ pub struct QueueSpec {
 
 impl QueueSpec {
     /// Builds the shard's description of `queue`, with policies and defaults resolved.
-    pub fn new(state: &State, queue: &Queue, default_consumer_timeout: Option<Millis>) -> Self {
+    pub fn new(state: &State, queue: &Queue, defaults: NodeDefaults) -> Self {
+        // Several nodes verify each other's clocks.
+        let is_unverified = || state.has_safeguards() && state.supported_versions().count() == 1;
+        let defaults =
+            NodeDefaults { downtime: defaults.downtime.filter(|_| is_unverified()), ..defaults };
         let effective = state.effective_queue(queue);
-        let settings = TypeSettings::new(queue, &effective, default_consumer_timeout);
+        let settings = TypeSettings::new(queue, &effective, defaults);
         let dead_letter = effective.dead_letter_exchange.map(|exchange| DeadLetterTarget {
             exchange,
             routing_key: effective.dead_letter_routing_key,

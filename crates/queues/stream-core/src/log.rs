@@ -22,7 +22,7 @@ use amqp_codec::table;
 use model::id::{ConsumerId, Seq};
 use model::message::Message;
 use model::packed::{PackedMap, Row};
-use model::settings::Retention;
+use model::settings::{Exemption, Retention};
 use model::time::{Millis, Timestamp};
 
 use crate::options::{ConsumerOptions, OFFSET, Start};
@@ -93,8 +93,8 @@ impl Segment {
         Seq(self.seq)..=Seq(self.seq + self.count - 1)
     }
 
-    fn expires_at(&self, max_age: Millis) -> Timestamp {
-        Timestamp((self.second + 1).saturating_mul(1000)) + max_age
+    fn expires_at(&self, retention: Retention) -> Option<Timestamp> {
+        retention.deadline(Timestamp((self.second + 1).saturating_mul(1000)))
     }
 }
 
@@ -199,11 +199,11 @@ impl StreamLog {
     ) -> Option<RangeInclusive<Seq>> {
         let is_too_large =
             !self.closed.is_empty() && retention.max_bytes.is_some_and(|limit| self.bytes > limit);
-        let is_too_old = |age| self.oldest().is_some_and(|oldest| oldest.expires_at(age) <= now);
-        if retention.is_suspended || !(is_too_large || retention.max_age.is_some_and(is_too_old)) {
+        let oldest = self.oldest()?;
+        let is_too_old = oldest.expires_at(retention).is_some_and(|deadline| deadline <= now);
+        if retention.exemption == Exemption::Everything || !(is_too_large || is_too_old) {
             return None;
         }
-        let oldest = self.oldest()?;
         self.closed.remove([oldest.seqs().end().0]).or_else(|| self.newest.take());
         self.bytes -= oldest.bytes;
         Some(oldest.seqs())
@@ -211,10 +211,10 @@ impl StreamLog {
 
     /// When [`Self::pop_excess`] must be called if nothing else happens to the stream.
     pub fn next_deadline(&self, retention: Retention) -> Option<Timestamp> {
-        let max_age = retention.max_age.filter(|_| !retention.is_suspended)?;
+        let max_age = retention.max_age?;
         let (min, max) = EXPIRY_DELAY_MS.into_inner();
         let delay = Millis((max_age.0 / EXPIRY_DELAY_DIVISOR).clamp(min, max));
-        Some(self.oldest()?.expires_at(max_age) + delay)
+        Some(self.oldest()?.expires_at(retention)? + delay)
     }
 
     /// The offset of the oldest message, or [`Self::next_offset`] if there is none.

@@ -42,15 +42,15 @@ pub trait ClientSession: Send {
     /// Whether an external service authorises the requests.
     fn has_remote_permissions(&self) -> bool;
 
-    /// If `false`, the next publish needs [`ClientSession::hold`] and
+    /// If `false`, `publish` needs [`ClientSession::hold`] and
     /// [`ClientSession::authorize_and_publish`].
-    fn can_publish_at_once(&mut self) -> bool;
+    fn can_publish_at_once(&mut self, publish: &Publish) -> bool;
 
     /// Whether `publish` must wait. Its connection is blocked meanwhile.
     fn hold<'a>(&'a mut self, publish: &'a Publish) -> BoxFuture<'a, Option<Hold>>;
 
     /// Like [`ClientSession::publish`], after waiting for current metadata, asking an external service for
-    /// permission, or creating the store for a retained message. The connection neither reads nor writes
+    /// permission, or creating the store that the message needs. The connection neither reads nor writes
     /// meanwhile, which preserves the order of its requests.
     fn authorize_and_publish(&mut self, publish: Publish) -> BoxFuture<'_, Result<(), Error>>;
 

@@ -308,7 +308,10 @@ impl Gateway {
 
     fn consumer_timeout(&mut self, queue: QueueId) -> Option<Millis> {
         let Phase::Open(session) = &mut self.phase else { return None };
-        session.consumer_timeout(queue, self.cx.metadata_store.local_node.consumer_timeout)
+        session.consumer_timeout(
+            queue,
+            self.cx.metadata_store.local_node.queue_defaults.consumer_timeout,
+        )
     }
 
     async fn get(

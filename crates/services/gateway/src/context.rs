@@ -134,7 +134,7 @@ impl GatewayContext {
     /// Checks that `limits.queues` allows another queue.
     pub(crate) fn check_queue_limit(&self, state: &State) -> Result<(), Refusal> {
         let Some(limit) = self.node_limits().queues else { return Ok(()) };
-        let count: usize = state.vhosts().map(|vhost| state.queue_count(&vhost.name)).sum();
+        let count: usize = state.vhosts().map(|vhost| state.listed_queue_count(&vhost.name)).sum();
         if (count as u64) < limit {
             return Ok(());
         }

@@ -64,6 +64,7 @@ mod queue_reaper;
 pub mod reply_to;
 pub mod revocation;
 mod routing;
+mod set_aside;
 mod stream;
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -375,8 +376,10 @@ impl ClientSession for Gateway {
         self.phase.as_open().is_some_and(|session| session.principal.has_remote_permissions())
     }
 
-    fn can_publish_at_once(&mut self) -> bool {
+    fn can_publish_at_once(&mut self, publish: &Publish) -> bool {
         self.check_lease()
+            && !publish.is_retained()
+            && !self.lacks_store(publish, publish.confirm.is_some())
             && !self.has_remote_permissions()
             && !self.cx.cluster.alarms.may_hold_queues()
     }

@@ -89,7 +89,7 @@ pub(crate) fn check_subscription(
 
 impl VhostSession {
     /// Checks the permissions for a publish that happens later.
-    async fn authorize_publish(&self, publish: &Publish) -> Result<(), Error> {
+    pub(crate) async fn authorize_publish(&self, publish: &Publish) -> Result<(), Error> {
         let (exchange, key) = (publish.message.exchange(), publish.message.routing_key());
         let topic = amqp_codec::mqtt::topic(&publish.message);
         let check = |access: &Access| {

@@ -17,6 +17,7 @@ use model::flow::{FlowCause, FlowReason};
 use model::message::Message;
 use model::mqtt;
 use model::refusal::code;
+use model::set_aside::Reason;
 use model::time::Millis;
 use queue_shard::cc_bcc;
 use queue_shard::command::ConfirmTarget;
@@ -48,6 +49,11 @@ impl ConfirmMode {
             Some(number) => Self::Confirm { channel: publish.channel, number },
             None => Self::Disabled,
         }
+    }
+
+    /// Whether the publisher learns that the broker has taken responsibility for `publish`.
+    pub(crate) fn is_confirmed(&self, publish: &Publish) -> bool {
+        publish.confirm.is_some() || matches!(self, Self::Transaction(_))
     }
 
     /// Removes the outcomes that a transaction has so far, and returns the first refusal among them.
@@ -87,7 +93,7 @@ impl Gateway {
         self.check_user_id(&properties)?;
         let options = DeliveryOptions {
             persistent: true,
-            ..delivery_options(&properties, expiration(&properties)?)
+            ..delivery_options(&properties, expiration(&properties)?, true)
         };
         let mut target = None;
         if let Some(queue) = session.state.queue(&session.vhost, queue) {
@@ -146,6 +152,7 @@ impl Gateway {
         let remote_access = result.inspect_err(|it| self.on_refused(&publish.message, it, mode))?;
         let result = self.prepare_retained(&publish).await;
         result.inspect_err(|error| self.on_refused(&publish.message, error, mode))?;
+        self.prepare_store(&publish, mode).await;
         self.handle_publish(publish, remote_access.as_ref(), mode)
     }
 
@@ -188,7 +195,11 @@ impl Gateway {
                     .as_ref()
                     .is_none_or(|it| !it.retain && it.alternative_keys.is_empty());
             if plain {
-                let options = delivery_options(&properties, expiration(&properties)?);
+                let options = delivery_options(
+                    &properties,
+                    expiration(&properties)?,
+                    mode.is_confirmed(&publish),
+                );
                 self.routing.use_cached_exchanges();
                 let targets = self.routing.swap_cached(Vec::new());
                 let result = self.dispatch_routed(publish, &options, &targets, mode);
@@ -258,7 +269,7 @@ impl Gateway {
         check_topic_permissions(access, &exchange, message, &extra_keys)?;
         publish.message = self.rewrite_reply_to(publish.channel, message.clone(), &properties)?;
 
-        let options = delivery_options(&properties, ttl);
+        let options = delivery_options(&properties, ttl, mode.is_confirmed(&publish));
         if name.is_empty() && message.routing_key().starts_with(reply_to::ADDRESS_PREFIX) {
             if !matches!(mode, ConfirmMode::DryRun(_)) {
                 self.send_direct_reply(&publish, mode);
@@ -384,8 +395,8 @@ impl Gateway {
         self.confirm_unrouted(mode);
     }
 
-    /// Counts and traces a routed message, then stages it. An unroutable message is returned or
-    /// dropped.
+    /// Counts and traces a routed message, then stages it. An unroutable message is returned, set
+    /// aside or dropped.
     fn dispatch_routed(
         &mut self,
         publish: Publish,
@@ -398,7 +409,11 @@ impl Gateway {
             self.outbox.add_copies(self.phase.session()?, bytes)?;
         }
         let online = if options.persistent { None } else { self.skip_offline_sessions(targets) };
+        let may_be_lost = targets.is_empty() && mode.is_confirmed(&publish);
+        let set_aside = may_be_lost.then(|| self.reason_to_set_aside(&publish)).flatten();
         if let ConfirmMode::DryRun(found) = mode {
+            // A reply takes too little room to be worth stopping its publisher.
+            found.extend(set_aside.filter(|it| *it == Reason::NoQueue).and_then(|_| self.store()));
             found.extend_from_slice(online.as_deref().unwrap_or(targets));
             found.retain(|target| options.persistent || self.marked_session(*target).is_none());
             return Ok(());
@@ -424,6 +439,10 @@ impl Gateway {
         self.meters.count_routed(&publish, targets);
         self.offer_to_taps(&publish.message, targets);
         self.trace_publish(&publish, targets);
+        if let Some(reason) = set_aside {
+            self.set_aside(&publish, reason, options, mode);
+            return Ok(());
+        }
         if targets.is_empty() && !publish.mandatory {
             self.discard(&publish.message, DiscardReason::Unroutable, 1);
         }
@@ -539,7 +558,7 @@ impl Gateway {
         }
     }
 
-    fn nack(&mut self, publish: &Publish, cause: FlowCause) {
+    pub(crate) fn nack(&mut self, publish: &Publish, cause: FlowCause) {
         let (channel, Some(number)) = (publish.channel, publish.confirm) else { return };
         self.outbox.stage_event(Event::Nacked { channel, number, cause });
     }
@@ -552,7 +571,7 @@ impl Gateway {
         ))
     }
 
-    fn confirm_target(
+    pub(crate) fn confirm_target(
         &self,
         mode: &mut ConfirmMode,
         targets: usize,
@@ -694,6 +713,7 @@ impl Gateway {
         self.wait_for_lease().await;
         let result = self.authorize_remotely(&publish.message).await;
         let remote_access = result.inspect_err(|it| self.on_refused(&publish.message, it, mode))?;
+        self.prepare_store(&publish, mode).await;
         self.handle_publish(publish, remote_access.as_ref(), mode)
     }
 }
@@ -761,6 +781,13 @@ fn expiration(properties: &Properties<'_>) -> Result<Option<Millis>, Error> {
     })
 }
 
-fn delivery_options(properties: &Properties<'_>, ttl: Option<Millis>) -> DeliveryOptions {
-    DeliveryOptions { persistent: properties.is_persistent(), priority: properties.priority, ttl }
+/// A confirm promises that a durable queue keeps the message, unless the publisher has waived that.
+fn delivery_options(
+    properties: &Properties<'_>,
+    ttl: Option<Millis>,
+    is_confirmed: bool,
+) -> DeliveryOptions {
+    let persistent =
+        if is_confirmed { !properties.is_transient() } else { properties.is_persistent() };
+    DeliveryOptions { persistent, priority: properties.priority, ttl }
 }

@@ -1,5 +1,6 @@
 //! The queue reaper: acts for the shards, which cannot wait for a metadata change. It asks unused
-//! queues to delete themselves, and removes those that have done so from the metadata.
+//! queues to delete themselves, removes those that have done so from the metadata, and declares the
+//! stores for messages that are set aside.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,9 +8,11 @@ use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
+use metadata::objects::Name;
+use metadata::state::State;
 use model::id::QueueId;
 use queue_shard::command::DeleteConditions;
-use queue_shard::context::DeleteRequest;
+use queue_shard::context::ReaperRequest;
 use queue_shard::rpc::command::QueueCommand;
 use tokio::sync::mpsc;
 
@@ -23,9 +26,10 @@ impl GatewayContext {
     /// Processes requests until all senders are dropped and the running deletions have finished.
     pub async fn run_queue_reaper(
         self: Arc<Self>,
-        mut requests: mpsc::UnboundedReceiver<(QueueId, DeleteRequest)>,
+        mut requests: mpsc::UnboundedReceiver<(QueueId, ReaperRequest)>,
     ) {
         let (mut in_progress, mut expired) = (FuturesUnordered::new(), BTreeSet::new());
+        let (mut declaring, mut needs_store) = (FuturesUnordered::new(), BTreeSet::new());
         // The queue checks the conditions again, because a client may have used it since.
         let delete = |id, conditions| {
             self.shards.request(id, QueueCommand::Delete(conditions)).map(drop).boxed()
@@ -33,16 +37,23 @@ impl GatewayContext {
         loop {
             tokio::select! {
                 request = requests.recv() => match request {
-                    Some((id, DeleteRequest::Unused)) => {
+                    Some((id, ReaperRequest::Unused)) => {
                         in_progress.push(delete(id, DeleteConditions::UNUSED));
                     }
-                    Some((id, DeleteRequest::Expired)) => _ = expired.insert(id),
-                    Some((id, DeleteRequest::Stopped { term })) => {
+                    Some((id, ReaperRequest::Expired)) => _ = expired.insert(id),
+                    Some((id, ReaperRequest::Stopped { term })) => {
                         in_progress.push(self.remove(id, term).boxed());
+                    }
+                    Some((id, ReaperRequest::NeedsStore)) => {
+                        let vhost = |state: &State| Some(Arc::clone(&state.queue_by_id(id)?.vhost));
+                        let vhost = self.metadata_store.with_locked_state(vhost);
+                        let new = vhost.filter(|vhost| needs_store.insert(Arc::clone(vhost)));
+                        declaring.extend(new.map(|vhost| self.insist_on_store(vhost)));
                     }
                     None => return in_progress.collect().await,
                 },
                 Some(()) = in_progress.next() => {}
+                Some(vhost) = declaring.next() => drop(needs_store.take(&vhost)),
                 () = tokio::time::sleep(RETRY_INTERVAL), if !expired.is_empty() => {}
             }
             // A node that is cut off may have missed the removal of an `expires` policy. Without a
@@ -56,6 +67,21 @@ impl GatewayContext {
                 in_progress.extend(due.into_iter().map(|id| delete(id, DeleteConditions::EXPIRED)));
             }
         }
+    }
+
+    /// Returns `vhost` once it has a store, or no longer exists.
+    async fn insist_on_store(&self, vhost: Name) -> Name {
+        let mut has_warned = false;
+        while let Err(refusal) = self.declare_store(&vhost).await
+            && self.router.state().vhost(&vhost).is_some()
+        {
+            if !std::mem::replace(&mut has_warned, true) {
+                tracing::warn!(%vhost, %refusal,
+                    "cannot set messages aside; they wait in their queues until this is resolved");
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+        vhost
     }
 
     /// Removes a queue that has stopped in `term`. Without a majority, the command stays queued until

@@ -24,7 +24,7 @@ use queue_classic::local_queues::ClassicQueues;
 use queue_shard::Shard;
 use queue_shard::body_cache::MemoryUsage;
 use queue_shard::command::{Batch, Command};
-use queue_shard::context::{DeleteRequest, ShardConfig, ShardContext};
+use queue_shard::context::{ReaperRequest, ShardConfig, ShardContext};
 use queue_shard::inbox::Inbox;
 use queue_shard::router::Router;
 use queue_shard::rpc::transport::QueueTransport;
@@ -69,7 +69,7 @@ pub struct PairContext {
     pub shards: Arc<Shards>,
     pub pairs: Arc<PairRegistry>,
     pub totals: Arc<Totals>,
-    pub delete_requests: UnboundedSender<(QueueId, DeleteRequest)>,
+    pub reaper_requests: UnboundedSender<(QueueId, ReaperRequest)>,
     pub failed: watch::Sender<Option<String>>,
     pub alarms: Arc<ResourceAlarms>,
     pub body_budget: MemoryUsage,
@@ -155,8 +155,8 @@ impl ActiveJournal {
         let specs = cx.metadata.with_locked_state(|state| {
             cx.pairs.register_inbox(uid, Arc::clone(&inbox));
             let queues = state.queues_in_journal(name);
-            let timeout = cx.metadata.local_node.consumer_timeout;
-            queues.map(|queue| QueueSpec::new(state, queue, timeout)).collect::<Vec<_>>()
+            let defaults = cx.metadata.local_node.queue_defaults;
+            queues.map(|queue| QueueSpec::new(state, queue, defaults)).collect::<Vec<_>>()
         });
         let now = clock::now();
         let keyspaces = recovery.keyspaces();
@@ -257,7 +257,7 @@ impl ActiveJournal {
             cluster: Arc::clone(&cluster) as _,
             publish_timeout: cx.publish_timeout,
             ack_delay: Millis::from(cx.settings.sync_delay),
-            delete_requests: cx.delete_requests.clone(),
+            reaper_requests: cx.reaper_requests.clone(),
         });
         let queues = std::mem::take(&mut self.queues);
         let queues = ClassicQueues::new(&mut shard_cx, Arc::clone(&cluster) as _, queues)

@@ -46,7 +46,7 @@ pub(super) fn isolated_pair_context(
         default_locator: metadata::placement::Locator::ClientLocal,
         default_queue_type: metadata::objects::queue::QueueKind::Classic,
         vhost_defaults: metadata::vhost_defaults::VhostDefaults::default(),
-        consumer_timeout: None,
+        queue_defaults: model::settings::NodeDefaults::default(),
         capacity: (usize::MAX).into(),
         allowance: Arc::new(cluster::declaration_allowance::DeclarationAllowance::new(
             Arc::default(),
@@ -73,7 +73,7 @@ pub(super) fn isolated_pair_context(
         shards,
         pairs,
         totals: Arc::default(),
-        delete_requests: mpsc::unbounded_channel().0,
+        reaper_requests: mpsc::unbounded_channel().0,
         failed: watch::channel(None).0,
         alarms: Arc::default(),
         body_budget: MemoryUsage { cached: 1 << 20, memory_only: 1 << 20 },

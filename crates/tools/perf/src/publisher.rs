@@ -93,7 +93,7 @@ impl Template {
     fn new(options: &Options, queue: &str, frame_max: u32) -> Self {
         let Options { ref exchange, mandatory, .. } = *options;
         let key = options.routing_key.as_deref().unwrap_or(queue);
-        let properties: &[u8] = if options.persistent { &[0x10, 0, 2] } else { &[0, 0] };
+        let properties: &[u8] = &[0x10, 0, 1 + u8::from(options.persistent)];
         let encode = |body: &[u8]| {
             let mut out = BytesMut::new();
             publish::write(

@@ -141,7 +141,7 @@ async fn consume(client: &mut Client, queue: &str, no_ack: bool) -> Result<()> {
 
 /// Appends a message for the default exchange to the output.
 fn publish(client: &mut Client, options: &Options, key: &str, reply_to: Option<&[u8]>) {
-    let delivery_mode = options.persistent.then_some(2);
+    let delivery_mode = Some(1 + u8::from(options.persistent));
     let properties = Properties { delivery_mode, reply_to, ..Properties::default() }.encode();
     let body = vec![b'x'; options.size as usize];
     let (out, frame_max) = (client.output.tail(), client.frame_max);

@@ -102,7 +102,7 @@ impl Scenario {
     /// it must wait.
     async fn offer(&mut self, publish: Publish) -> Result<bool, FlowCause> {
         let gateway = &mut self.client.gateway;
-        if (!gateway.can_publish_at_once() || publish.is_retained())
+        if !gateway.can_publish_at_once(&publish)
             && let Some(hold) = gateway.hold(&publish).await
         {
             return Err(hold.cause);

@@ -50,7 +50,7 @@ impl MetadataObserver for MetadataFanout {
         }
         for queue in &outcome.queues_created {
             counters.queues_created += u64::from(is_leader);
-            let mut spec = Box::new(QueueSpec::new(state, queue, node.consumer_timeout));
+            let mut spec = Box::new(QueueSpec::new(state, queue, node.queue_defaults));
             if let Placement::Quorum { members, initial_leader } = &mut spec.placement {
                 // If the recorded boot is still running, it is not replaying this declaration.
                 *initial_leader = initial_members(members)
@@ -79,6 +79,7 @@ impl MetadataObserver for MetadataFanout {
             {
                 self.totals.discards.on_deleted_with_vhost(queue);
             }
+            self.totals.discards.departed.on_deleted(queue);
             self.transport.discard_flows(&channel::QUEUE_FLOWS, queue.id.0);
             let remove = || Command::Queue(queue.id, QueueOp::Remove);
             if let Some(owner) = journal_owner(state, queue) {
@@ -88,7 +89,7 @@ impl MetadataObserver for MetadataFanout {
         }
         for id in &outcome.queues_changed {
             if let Some(queue) = state.queue_by_id(*id) {
-                unpublished.insert(*id, QueueSpec::new(state, queue, node.consumer_timeout));
+                unpublished.insert(*id, QueueSpec::new(state, queue, node.queue_defaults));
             }
         }
         self.totals.add(&mut counters);

@@ -104,7 +104,7 @@ impl ClientSession for EchoBroker {
         })
     }
 
-    fn can_publish_at_once(&mut self) -> bool {
+    fn can_publish_at_once(&mut self, _: &Publish) -> bool {
         self.shared.outage().is_none() && !self.has_remote_permissions()
     }
 

@@ -17,6 +17,7 @@ use queue_shard::browse::{self, Messages};
 use queue_shard::command::{
     ConsumeResult, DeleteConditions, DeleteResult, MoveCommand, MoveStep, Settlement,
 };
+use queue_shard::dead_letter::set_aside::Label;
 use queue_shard::forwarder::{Backlog, Cause};
 use queue_shard::group_key::{group_id, group_key};
 use queue_shard::rpc::command::{
@@ -35,13 +36,16 @@ use super::{GetDelivery, Output};
 pub(crate) fn new_message(queue: &Queue, seq: Seq, publish: &PublishedMessage) -> NewMessage {
     let groups = queue.settings().scheduling.groups.as_ref();
     let key = groups.and_then(|groups| group_key(&groups.by, &publish.message));
+    // A store groups the messages that have a source, and ranks the others for eviction.
+    let label = queue.settings().is_store().then(|| Label::read(&publish.message)).flatten();
+    let eviction_priority = label.and_then(|label| label.reason.eviction_priority());
     NewMessage {
         seq,
         bytes: u32::try_from(publish.message.body().len()).unwrap_or(u32::MAX),
         properties_bytes: publish.message.properties().len(),
-        priority: publish.priority,
+        priority: eviction_priority.or(publish.priority),
         ttl: publish.ttl,
-        group: key.as_deref().map(group_id),
+        group: key.as_deref().filter(|_| eviction_priority.is_none()).map(group_id),
         restored: publish.restored,
     }
 }

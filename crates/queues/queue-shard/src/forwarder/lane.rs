@@ -127,9 +127,13 @@ impl Lane {
         self.in_flight.insert(letter.seq, InFlight { position: self.sent, letter, bytes });
     }
 
-    /// Ends an attempt. Returns `false` if the message is not in flight.
-    pub(super) fn on_result(&mut self, now: Timestamp, seq: Seq, retry: bool) -> bool {
-        let Some(sent) = self.in_flight.remove(&seq) else { return false };
+    pub(super) fn in_flight(&self, seq: Seq) -> Option<PendingLetter> {
+        self.in_flight.get(&seq).map(|sent| sent.letter)
+    }
+
+    /// Ends an attempt.
+    pub(super) fn on_result(&mut self, now: Timestamp, seq: Seq, retry: bool) {
+        let Some(sent) = self.in_flight.remove(&seq) else { return };
         self.bytes -= sent.bytes;
         if retry {
             self.failed.insert(sent.position, sent.letter);
@@ -148,6 +152,5 @@ impl Lane {
             self.backoff = (self.backoff * 2).clamp(MIN_BACKOFF_MS, MAX_BACKOFF_MS);
             self.retry_at = now + Millis(self.backoff);
         }
-        true
     }
 }

@@ -6,7 +6,7 @@ use metadata::effective::QueueSettings;
 use metadata::objects::Name;
 use metadata::routes::VhostRoutes;
 use metadata::routes::targets::RouteSet;
-use model::id::{QueueId, Seq};
+use model::id::QueueId;
 use model::message::Message;
 
 use super::{Cause, ForwardMode, PendingLetter, SourceQueue};
@@ -36,7 +36,7 @@ pub(super) fn needs_pacing(
 /// A dead letter that is ready to be published.
 #[derive(Debug)]
 pub(super) struct RoutedLetter {
-    pub(super) seq: Seq,
+    pub(super) letter: PendingLetter,
     pub(super) routing_steps: usize,
     pub(super) content: Content,
     pub(super) options: DeliveryOptions,
@@ -55,12 +55,14 @@ impl RoutedLetter {
         letter: PendingLetter,
         message: &Message,
     ) -> Self {
-        let PendingLetter { seq, cause } = letter;
+        if let Some(reason) = letter.set_aside {
+            return Self::for_store(cx, spec, letter, reason, message);
+        }
         let mut set = RouteSet::new();
         set.exchanges = cx.totals.taps.is_watched(&spec.vhost).then(Vec::new);
-        let reason = match cause {
+        let reason = match letter.cause {
             Cause::DeadLetter(reason) => reason,
-            Cause::Due => return Self::for_due_message(cx, spec, exchange, seq, message, set),
+            Cause::Due => return Self::for_due_message(cx, spec, exchange, letter, message, set),
         };
         let routing_key =
             spec.dead_letter.as_ref().and_then(|target| target.routing_key.as_deref());
@@ -81,7 +83,7 @@ impl RoutedLetter {
             }
         }
         Self {
-            seq,
+            letter,
             routing_steps,
             exchanges: set.exchanges,
             options: Router::delivery_options(&dead.message),
@@ -103,6 +105,7 @@ impl RoutedLetter {
         let message = self.content.message();
         match self.targets.len() {
             0 => false,
+            _ if self.letter.set_aside.is_some() => false,
             // Each queue adds to `x-death`, so a long chain multiplies a small message too.
             1 => {
                 pauses_copies
@@ -126,7 +129,7 @@ impl RoutedLetter {
         cx: &ShardContext,
         spec: &QueueSpec,
         exchange: &str,
-        seq: Seq,
+        letter: PendingLetter,
         message: &Message,
         mut set: RouteSet,
     ) -> Self {
@@ -134,7 +137,7 @@ impl RoutedLetter {
         let (matched, routing_steps) =
             cx.router.dead_letter_targets(&spec.vhost, exchange, &due, &mut set);
         Self {
-            seq,
+            letter,
             routing_steps,
             exchanges: set.exchanges,
             options: Router::delivery_options(&due.message),

@@ -1,4 +1,5 @@
 mod context;
+mod set_aside;
 
 use amq_protocol_types::FieldTable;
 use amqp_codec::properties::Properties;
@@ -32,6 +33,7 @@ struct Fixture {
     draining: Vec<QueueId>,
     /// What the queue has recorded from [`ForwardProgress::confirmed`].
     confirmed: BTreeMap<Seq, Vec<QueueId>>,
+    last_published: Option<Message>,
 }
 
 impl Fixture {
@@ -63,6 +65,7 @@ impl Fixture {
             pending_receipts: Vec::new(),
             draining: Vec::new(),
             confirmed: BTreeMap::new(),
+            last_published: None,
         }
     }
 
@@ -145,8 +148,10 @@ impl Fixture {
                 }
                 Command::Publish(Enqueue {
                     confirm_target: ConfirmTarget::Forwarder(receipt),
+                    content,
                     ..
                 }) => {
+                    self.last_published = Some(content.message().clone());
                     self.pending_receipts.push(*receipt);
                 }
                 Command::Queue(
@@ -391,7 +396,7 @@ fn far_beyond_a_storage_limit_a_retry_loop_continues_but_a_long_chain_waits() {
     loop {
         let name = format!("orders.retry.{hops}").into();
         let spec = QueueSpec { name, ..QueueSpec::clone(&fixture.spec) };
-        let letter = PendingLetter { seq: Seq(1), cause: EXPIRED };
+        let letter = PendingLetter { seq: Seq(1), cause: EXPIRED, set_aside: None };
         let routed = RoutedLetter::new(&fixture.cx, &spec, &exchange, letter, &message);
         if routed.is_restricted(&fixture.cx, true) || hops == 100 {
             break;

@@ -4,7 +4,8 @@ use std::collections::VecDeque;
 
 use super::*;
 
-const UNLIMITED: Retention = Retention { max_bytes: None, max_age: None, is_suspended: false };
+const UNLIMITED: Retention =
+    Retention { max_bytes: None, max_age: None, exemption: Exemption::Nothing };
 
 /// A log with one message of 100 bytes at each of the times, in milliseconds.
 fn log_with(times: &[u64]) -> StreamLog {
@@ -37,9 +38,19 @@ fn age_limit_empties_an_idle_stream_but_never_early() {
 }
 
 #[test]
+fn unverified_downtime_does_not_age_messages() {
+    let mut log = log_with(&[999]);
+    let downtime = model::settings::Downtime { from: Timestamp(2000), to: Timestamp(50_000) };
+    let exemption = Exemption::Downtime(downtime);
+    let retention = Retention { max_age: Some(Millis(5000)), exemption, ..UNLIMITED };
+    assert_eq!(log.pop_excess(Timestamp(53_999), retention), None);
+    assert_eq!(log.pop_excess(Timestamp(54_000), retention), Some(Seq(1)..=Seq(1)));
+}
+
+#[test]
 fn messages_that_fit_the_limit_survive_the_end_of_a_suspension() {
     let retention = Retention { max_bytes: Some(800), max_age: Some(Millis(1)), ..UNLIMITED };
-    let suspended = Retention { is_suspended: true, ..retention };
+    let suspended = Retention { exemption: Exemption::Everything, ..retention };
     let mut log = StreamLog::default();
     for (seq, time, bytes) in [(1, 0, 2000), (2, 0, 10), (3, 1000, 10)] {
         log.append(Timestamp(time), Seq(seq), bytes, suspended);

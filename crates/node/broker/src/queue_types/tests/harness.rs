@@ -692,7 +692,7 @@ impl TestNode {
             replicas: replicas.clone(),
             send_budget: runtime::memory::Pool::new(host.segment_bytes() / 3),
         });
-        let (delete_requests, _) = mpsc::unbounded_channel();
+        let (reaper_requests, _) = mpsc::unbounded_channel();
         let read_errors = Arc::default();
         let storage =
             FaultyStorage { journal: Arc::clone(&journal), read_errors: Arc::clone(&read_errors) };
@@ -712,7 +712,7 @@ impl TestNode {
             cluster: Arc::clone(&cluster) as _,
             publish_timeout: Millis(8000),
             ack_delay: Millis(20),
-            delete_requests,
+            reaper_requests,
         });
         let shard = tokio::spawn(new_shard(cx, cluster, Vec::new(), Seq(0)).run());
         let dead = AtomicBool::new(false);

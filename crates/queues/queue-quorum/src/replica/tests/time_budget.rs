@@ -88,7 +88,7 @@ fn context(tick_ms: u64) -> ShardContext {
         cluster: Arc::new(StubCluster),
         publish_timeout: Millis(1),
         ack_delay: Millis(0),
-        delete_requests: mpsc::unbounded_channel().0,
+        reaper_requests: mpsc::unbounded_channel().0,
     })
 }
 

@@ -101,6 +101,6 @@ pub(super) fn test_context() -> ShardContext {
         cluster: Arc::new(StubCluster::default()),
         publish_timeout: Millis(1),
         ack_delay: Millis(0),
-        delete_requests: tokio::sync::mpsc::unbounded_channel().0,
+        reaper_requests: tokio::sync::mpsc::unbounded_channel().0,
     })
 }

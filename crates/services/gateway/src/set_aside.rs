@@ -1,0 +1,110 @@
+//! [Sets aside](model::set_aside) the confirmed publishes to queues that do not exist.
+
+use std::sync::Arc;
+
+use amqp_codec::properties::Properties;
+use client_api::request::Publish;
+use metadata::command::{Command, DeclareQueue};
+use metadata::limits::Limits;
+use metadata::objects::Name;
+use metadata::refusal::Refusal;
+use metadata::routes::targets::Target;
+use model::flow::FlowReason;
+use model::set_aside::Reason;
+use model::time::Millis;
+use queue_shard::cc_bcc;
+use queue_shard::dead_letter::set_aside::Label;
+use queue_shard::router::DeliveryOptions;
+
+use crate::context::GatewayContext;
+use crate::publish::ConfirmMode;
+use crate::{Gateway, VhostSession, reply_to};
+
+/// No requester waits longer for its reply.
+const REPLY_TTL: Millis = Millis(3_600_000);
+
+impl GatewayContext {
+    /// Declares the store of `vhost` unless it exists. Limits on declarations do not apply, because
+    /// messages would be lost for them.
+    pub(crate) async fn declare_store(&self, vhost: &Name) -> Result<(), Refusal> {
+        let exists = || self.router.state().set_aside_store(vhost).is_some();
+        if exists() {
+            return Ok(());
+        }
+        let declare = Command::DeclareQueue(DeclareQueue::set_aside_store(Arc::clone(vhost)));
+        let result = self.metadata_store.submit_within(declare, Limits::Import).await;
+        // The declaration is refused if another one has been faster.
+        if exists() { Ok(()) } else { result.map(drop) }
+    }
+}
+
+impl Gateway {
+    /// Whether `publish` would be set aside, but its virtual host has no store yet.
+    #[inline]
+    pub(crate) fn lacks_store(&mut self, publish: &Publish, is_confirmed: bool) -> bool {
+        if !is_confirmed || !publish.message.raw_route().0.is_empty() {
+            return false;
+        }
+        self.refresh_metadata();
+        !self.routing.is_cached(&publish.message)
+            && self.reason_to_set_aside(publish).is_some()
+            && self.store().is_none()
+    }
+
+    /// Declares the store if `publish` needs it. After a failure, the publish is nacked.
+    pub(crate) async fn prepare_store(&mut self, publish: &Publish, mode: &ConfirmMode) {
+        if self.lacks_store(publish, mode.is_confirmed(publish))
+            && let Some(session) = self.phase.as_open()
+            && session.authorize_publish(publish).await.is_ok()
+        {
+            drop(self.cx.declare_store(&session.vhost).await);
+        }
+    }
+
+    /// Why `publish` must be set aside if it is confirmed and reaches no queue.
+    pub(crate) fn reason_to_set_aside(&self, publish: &Publish) -> Option<Reason> {
+        let VhostSession { state, vhost, .. } = self.phase.as_open()?;
+        let (message, departed) = (&publish.message, &self.cx.totals.discards.departed);
+        let queue = message.routing_key();
+        let is_lost = !publish.mandatory
+            && message.exchange().is_empty()
+            && state.queue(vhost, queue).is_none()
+            && state.has_safeguards()
+            && !queue.starts_with(reply_to::ADDRESS_PREFIX)
+            && !departed.contains(vhost, queue);
+        let properties = is_lost.then(|| Properties::parse(message.properties()).ok())??;
+        let is_reply = properties.correlation_id.is_some() && properties.reply_to.is_none();
+        let reason = if is_reply { Reason::UnclaimedReply } else { Reason::NoQueue };
+        (!properties.is_transient()).then_some(reason)
+    }
+
+    /// The store of the connection's virtual host, once it exists.
+    pub(crate) fn store(&self) -> Option<Target> {
+        let VhostSession { state, vhost, .. } = self.phase.as_open()?;
+        state.set_aside_store(vhost).map(|store| Target::new(store.id, true))
+    }
+
+    /// Stages `publish` for the store, whose answer is its confirm.
+    pub(crate) fn set_aside(
+        &mut self,
+        publish: &Publish,
+        reason: Reason,
+        options: &DeliveryOptions,
+        mode: &mut ConfirmMode,
+    ) {
+        let (Some(store), Some(session)) = (self.store(), self.phase.as_open()) else {
+            if let ConfirmMode::Transaction(receivers) = mode {
+                // An outcome that never arrives is a refusal.
+                receivers.push(tokio::sync::oneshot::channel().1);
+            }
+            return self.nack(publish, FlowReason::QueueUnavailable.into());
+        };
+        let label = Label { reason, source: publish.message.routing_key(), owner: None };
+        let message = label.attach(&cc_bcc::strip_bcc(publish.message.clone()));
+        let limit = (reason == Reason::UnclaimedReply).then_some(REPLY_TTL);
+        let options =
+            DeliveryOptions { ttl: options.ttl.into_iter().chain(limit).min(), ..*options };
+        let confirm_target = self.confirm_target(mode, 1, true);
+        self.outbox.stage_enqueues(&session.state, message, &options, &[store], confirm_target);
+    }
+}
