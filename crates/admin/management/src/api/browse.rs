@@ -220,7 +220,8 @@ pub(super) async fn check_readable(
 ) -> Result<QueueId, Refusal> {
     let (user, state, vhost) = (&cx.user, &cx.state, &*access.vhost);
     // Only administrators may read the retained messages, because no topic permission is checked.
-    if let Some(store) = state.queue(vhost, name).filter(|queue| queue.is_retained_store())
+    if let Some(store) =
+        state.queue(vhost, name).filter(|it| it.is_retained_store() || it.is_set_aside_store())
         && user.is_administrator()
     {
         user.authorize(access, |access| access.check_queue(state, Right::Read, name)).await?;
