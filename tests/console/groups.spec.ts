@@ -17,7 +17,7 @@ test("find a blocked group, purge it, and delete a single message", async ({ ui,
   await ui.fill({ "Exact key": "quiet" });
   await ui.click("Search");
   await expect(ui.rows("matching groups")).toHaveText([/quiet/]);
-  await ui.main.getByLabel("Show", { exact: true }).selectOption("true");
+  await ui.main.getByLabel("Show", { exact: true }).selectOption("blocked");
   await expect(ui.rows("blocked groups")).toHaveText([/onerror.*basic\.get/]);
   await ui.click("Purge", ui.rows("blocked groups"));
   await ui.submit("Purge");
@@ -30,4 +30,31 @@ test("find a blocked group, purge it, and delete a single message", async ({ ui,
   await ui.click("Delete selected");
   await ui.submit("Delete selected");
   await expect(ui.rows("messages")).toHaveCount(2);
+});
+
+test("retry and skip the messages of parked groups", async ({ ui, page, amqp }) => {
+  await amqp.assertQueue("parking", {
+    arguments: { ...QUORUM.arguments, "x-group-by": "header:tenant", "x-delivery-limit": 0 },
+  });
+  for (const tenant of ["ada", "bob", "eve", "bob"])
+    amqp.sendToQueue("parking", Buffer.from("job"), { headers: { tenant } });
+  await amqp.waitForConfirms();
+  for (let job; (job = await amqp.get("parking"));) amqp.reject(job, true);
+
+  await ui.logIn();
+  await ui.open("queues/%2F/parking?tab=groups&show=parked");
+  const rows = ui.rows("parked groups");
+  await expect(rows).toHaveCount(3);
+  await expect(ui.main).toContainText("3 groups parked");
+  await ui.audit();
+  await ui.click("Retry", rows.filter({ hasText: "ada" }));
+  await ui.submit("Retry");
+  await expect(rows).toHaveCount(2);
+  await ui.click("Skip", rows.filter({ hasText: "bob" }));
+  await ui.submit("Skip");
+  await expect(page.getByText("1 parked message skipped")).toBeVisible();
+  await ui.click("Retry all");
+  await ui.submit("Retry all");
+  await expect(ui.main).toContainText("No parked groups");
+  expect((await amqp.checkQueue("parking")).messageCount).toBe(3);
 });

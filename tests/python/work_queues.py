@@ -70,7 +70,7 @@ def connect():
 def run_example(heading, normalise=str):
     """Checks that a program prints what the page shows, apart from times. Returns those."""
     [program], [expected] = blocks(heading, "python"), blocks(heading, "text")
-    output = normalise(run(sys.executable, "-c", program))
+    output, expected = normalise(run(sys.executable, "-c", program)), normalise(expected)
     assert SECONDS.sub("_", output) == SECONDS.sub("_", expected), f"{heading}:\n{output}"
     return [float(seconds) for seconds in SECONDS.findall(output)]
 
@@ -80,13 +80,13 @@ def assert_at_least(times, bounds):
     assert all(time >= bound - 0.05 for time, bound in zip(times, bounds, strict=True)), times
 
 
-def swap_last_events(output):
-    """Both become ready together if the acknowledgements before them share a batch."""
-    return output.replace("ada shipped\nbob shipped", "bob shipped\nada shipped")
+def by_customer(output):
+    """On a slow machine, Ada's retry can be due before Bob has finished."""
+    return "\n".join(sorted(output.splitlines(), key=lambda line: line.split()[0]))
 
 
 def tasks():
-    run_example("Process each customer's events in order", swap_last_events)
+    run_example("Process each customer's events in order", by_customer)
 
     heading = "Stop one tenant from starving the others"
     run_example(heading)
@@ -108,7 +108,7 @@ def tasks():
 
 
 def operations():
-    run_example("Process each customer's events in order", swap_last_events)
+    run_example("Process each customer's events in order", by_customer)
     channel = connect()
     for customer in ["ada"] * 3 + ["bob"] * 50:
         properties = pika.BasicProperties(headers={"customer": customer})
@@ -129,6 +129,33 @@ def operations():
     wait_for("the reason", lambda: re.search(r"events\s+47\s+groups", shell(list_queues)))
     for command in list_groups.splitlines():
         assert "bob" in shell(command), command
+    channel.connection.close()
+    parked_groups()
+
+
+def parked_groups():
+    listing, retry, skip = blocks("Release a parked group", "sh")
+    channel = connect()
+    channel.queue_delete("events")
+    arguments = {"x-queue-type": "quorum", "x-group-by": "header:customer", "x-delivery-limit": 0}
+    channel.queue_declare("events", durable=True, arguments=arguments)
+    for customer, event in [("ada", "paid"), ("bob", "paid"), ("bob", "shipped")]:
+        properties = pika.BasicProperties(headers={"customer": customer})
+        channel.basic_publish("", "events", f"{customer} {event}", properties)
+
+    def fail_both():
+        for expected in [b"ada paid", b"bob paid"]:
+            method, _, body = channel.basic_get("events")
+            assert body == expected, body
+            channel.basic_reject(method.delivery_tag)
+        assert channel.basic_get("events")[0] is None
+
+    fail_both()
+    assert re.search("ada.*bob", shell(listing), re.DOTALL)
+    shell(retry)
+    fail_both()
+    shell(skip)
+    assert channel.basic_get("events")[2] == b"bob shipped"
 
 
 def celery():

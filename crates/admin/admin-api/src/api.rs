@@ -23,7 +23,7 @@ use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::address::ClientAddress;
 use model::counters::{GlobalCounters, QueueExchangeCounter};
-use model::groups::{GroupList, MemberPage};
+use model::groups::{GroupList, MemberPage, ParkedAction};
 use model::id::{NodeId, QueueId, Seq};
 use model::scheduling::{GroupId, GroupSelection};
 use model::stream::{OffsetCommand, OffsetReply};
@@ -239,6 +239,18 @@ pub trait AdminApi: Nodes + Send + Sync {
         &'a self,
         user: &'a Principal,
         queue: &'a Queue,
+        seqs: Vec<Seq>,
+    ) -> Answer<'a, Vec<Seq>>;
+
+    /// Retries or skips those of `seqs` that are parked, and returns them. Needs cluster version 2.
+    ///
+    /// # Errors
+    /// Those of [`Self::delete_messages`].
+    fn resolve_parked<'a>(
+        &'a self,
+        user: &'a Principal,
+        queue: &'a Queue,
+        action: ParkedAction,
         seqs: Vec<Seq>,
     ) -> Answer<'a, Vec<Seq>>;
 

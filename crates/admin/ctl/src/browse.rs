@@ -79,17 +79,21 @@ pub(crate) fn list_groups(
     cx: &mut CommandContext<'_>,
     queue: &str,
     blocked: bool,
+    parked: bool,
     key: Option<&str>,
 ) -> Result<()> {
-    let query = key
-        .map_or_else(|| format!("blocked={blocked}"), |key| format!("key={}", encode_segment(key)));
+    let query = match key {
+        Some(key) => format!("key={}", encode_segment(key)),
+        None if parked => "parked=true".to_owned(),
+        None => format!("blocked={blocked}"),
+    };
     let url = format!("{}?{query}", path!("queues/{}/{}/groups", cx.arguments.vhost, queue));
     let groups: Vec<Value> = cx.client.get(&url)?;
     if cx.arguments.formatter == Formatter::Json {
         return cx.print_json(&Value::Array(groups));
     }
     let columns = "key messages_ready messages_unacknowledged messages_delayed oldest_id \
-                   oldest_age_ms consumer_tag connection due_at blocked_since";
+                   oldest_age_ms consumer_tag connection due_at blocked_since parked_id";
     let columns = columns.split(' ').map(str::to_owned).collect();
     cx.print(&select_columns(&groups, columns, HOLDER_ALIASES))
 }

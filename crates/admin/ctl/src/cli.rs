@@ -31,7 +31,9 @@ pub use self::journals::{ActivationCommand, Confirmation, JournalCommand};
 pub use self::migrate::MigrateOptions;
 pub use self::nodes::NodeCommand;
 pub use self::policies::{PolicyCommand, PolicyDefinition};
-pub use self::queues::{FindOptions, MessageSearch, MoveOptions, Paging, QueueCommand};
+pub use self::queues::{
+    FindOptions, MessageSearch, MoveOptions, Paging, ParkedMessages, QueueCommand,
+};
 pub use self::quorum::{GrowOptions, QuorumCommand, ReconcileCommand};
 pub use self::status::StatusCommand;
 pub use self::tail::TailOptions;

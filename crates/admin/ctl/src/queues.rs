@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 use ureq::http::Method;
 
 use crate::browse::{self, list_pages};
-use crate::cli::{LossOptions, Paging, QueueCommand};
+use crate::cli::{LossOptions, Paging, ParkedMessages, QueueCommand};
 use crate::client::{encode_segment, path};
 use crate::exit::{CommandError, Exit, Result};
 use crate::output::parse_json;
@@ -82,8 +82,14 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &QueueCommand) -> Re
         QueueCommand::DeleteMessages { queue, ids, loss } => {
             delete_messages(cx, queue, ids, None, loss)
         }
-        QueueCommand::ListGroups { queue, blocked, key } => {
-            browse::list_groups(cx, queue, *blocked, key.as_deref())
+        QueueCommand::ListGroups { queue, blocked, parked, key } => {
+            browse::list_groups(cx, queue, *blocked, *parked, key.as_deref())
+        }
+        QueueCommand::RetryParked { queue, parked, all } => {
+            resolve_parked(cx, queue, ["retry", "retried"], parked, *all)
+        }
+        QueueCommand::SkipParked { queue, parked } => {
+            resolve_parked(cx, queue, ["skip", "skipped"], parked, false)
         }
         QueueCommand::BrowseMessages { queue, paging, search, truncate } => {
             let mut query = browse::search_query(search);
@@ -194,6 +200,20 @@ fn delete_messages(
         }
         let ids = not_deleted.join(",");
         cx.print_result(&format!("Not deleted, because unacknowledged or gone: {ids}"))
+    })
+}
+
+fn resolve_parked(
+    cx: &mut CommandContext<'_>,
+    queue: &str,
+    [action, done]: [&str; 2],
+    ParkedMessages { group, ids }: &ParkedMessages,
+    all: bool,
+) -> Result<()> {
+    let path = path!("queues/{}/{}/parked/{}", cx.arguments.vhost, queue, action);
+    let result = cx.client.post(path, &json!({"group": group, "ids": ids, "all": all}))?;
+    cx.print_body(&result, |cx, result: Value| {
+        cx.print_result(&format!("Parked messages {done}: {}", result["count"]))
     })
 }
 

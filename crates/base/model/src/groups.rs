@@ -43,6 +43,17 @@ impl GroupKey {
     pub const MAX_BYTES: usize = 255;
 }
 
+/// An operator's decision about [parked](GroupState::parked) messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ParkedAction {
+    /// Delivers the listed messages again, with a delivery count of 0.
+    Retry,
+    /// Like `Retry`, for all parked messages.
+    RetryAll,
+    /// Deletes the listed messages.
+    Skip,
+}
+
 /// Messages of one group that are ready or wait for a retry.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct MemberPage {

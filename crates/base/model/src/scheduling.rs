@@ -259,8 +259,11 @@ pub struct GroupTotals {
     pub without_key: u64,
     /// Whether ready messages wait for an entry in the table.
     pub is_table_full: bool,
-    /// The earliest [`GroupState::blocked_since`].
+    /// The earliest [`GroupState::blocked_since`] of the groups that are not parked.
     pub blocked_since: Option<Timestamp>,
+    /// The groups that are [parked](GroupState::parked).
+    #[serde(default)]
+    pub parked: u64,
 }
 
 impl GroupTotals {
@@ -278,6 +281,8 @@ pub enum GroupSelection {
     /// The groups that are [blocked](GroupState::blocked_since), longest first.
     Blocked,
     One(GroupId),
+    /// The groups that are [parked](GroupState::parked), longest first. From cluster version 2.
+    Parked,
 }
 
 /// One message group. Its counts omit the messages that wait for an entry in the group table.
@@ -297,6 +302,10 @@ pub struct GroupState {
     /// Set while ready messages wait for the group's concurrency: since when the group has been
     /// served without finishing a message.
     pub blocked_since: Option<Timestamp>,
+    /// The message that has exceeded the delivery limit, and stops the group until an operator
+    /// retries or skips it. It counts as delayed.
+    #[serde(default)]
+    pub parked: Option<Seq>,
 }
 
 #[cfg(test)]

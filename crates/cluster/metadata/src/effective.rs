@@ -120,6 +120,9 @@ impl State {
         if self.has_safeguards() && queue.kind.capabilities().destructive_reads {
             settings.skipped_policy = vhost.skipped_policy(queue).map(|it| Name::clone(&it.name));
             settings.safeguards = Some(safeguards::resolve(queue, &settings));
+            let (retry, policy) =
+                (&mut settings.scheduling.retry, &settings.effective_policy_definition);
+            *retry = retry.or_else(|| scheduling::default_retry(queue, policy));
         }
         settings
     }

@@ -283,6 +283,19 @@ pub(crate) fn resolve(queue: &Queue, policy: &Map<String, Value>) -> Scheduling 
     }
 }
 
+/// The back-off of a queue for which [`resolve`] finds none. An ordered queue would otherwise use up
+/// its delivery limit within milliseconds of an outage.
+pub(crate) fn default_retry(queue: &Queue, policy: &Map<String, Value>) -> Option<DelayedRetry> {
+    let own = Some(parse(&queue.arguments, queue.kind).valid).filter(has_ordered_groups)?;
+    let mut policy = policy.clone();
+    for (key, default) in [(RETRY_MIN, 1_000), (RETRY_MAX, 60_000), (MULTIPLIER, 2)] {
+        if !queue.arguments.contains_key(&format!("x-{key}")) {
+            policy.entry(key).or_insert(default.into());
+        }
+    }
+    Sources { own, policy: &policy }.retry(queue)
+}
+
 /// The valid arguments of a queue and its policy, both by policy key.
 struct Sources<'a> {
     own: Map<String, Value>,

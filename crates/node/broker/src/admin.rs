@@ -60,11 +60,12 @@ use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::address::{ClientAddress, qualified_node_name};
 use model::counters::{GlobalCounters, QueueExchangeCounter};
-use model::groups::{GroupList, MemberPage};
+use model::groups::{GroupList, MemberPage, ParkedAction};
 use model::id::{NodeId, QueueId, Seq};
 use model::scheduling::{GroupId, GroupSelection};
 use model::stream::{OffsetCommand, OffsetReply};
 use model::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
+use queue_shard::command::MoveStep;
 
 use crate::admin::rpc::ReportFetcher;
 use crate::audit;
@@ -447,7 +448,17 @@ impl admin_api::AdminApi for AdminBackend {
         queue: &'a Queue,
         seqs: Vec<Seq>,
     ) -> Answer<'a, Vec<Seq>> {
-        Box::pin(moves::delete(&self.node, user, queue, seqs))
+        Box::pin(moves::change(&self.node, user, queue, MoveStep::Delete, seqs))
+    }
+
+    fn resolve_parked<'a>(
+        &'a self,
+        user: &'a Principal,
+        queue: &'a Queue,
+        action: ParkedAction,
+        seqs: Vec<Seq>,
+    ) -> Answer<'a, Vec<Seq>> {
+        Box::pin(moves::change(&self.node, user, queue, MoveStep::Parked(action), seqs))
     }
 
     fn stream_offsets(&self, queue: QueueId, command: OffsetCommand) -> Answer<'_, OffsetReply> {

@@ -72,6 +72,8 @@ pub enum Command {
     /// Removes a ready or delayed message, like a purge. Replies [`Reply::Count`] with 1, or with 0
     /// for any other message.
     DeleteMessage { seq: Seq },
+    /// Makes a parked message ready, without its failures. Replies like `DeleteMessage`.
+    RetryParked { seq: Seq },
     /// Settles a range of messages. Messages that the holder does not hold are skipped, since
     /// sessions validate delivery tags themselves.
     Settle {
@@ -125,7 +127,7 @@ pub struct Detach {
     pub gets: BTreeSet<Seq>,
     /// Messages that a move holds by [`Command::Acquire`]. They are put back unchanged.
     pub acquired: BTreeSet<Seq>,
-    /// Whether the deliveries count as failed: true if the client went away, false if its node was
+    /// Whether the deliveries may count as failed: true if the client went away, false if its node was
     /// lost or the broker cancelled the consumer. If false, the next consumer may be about to
     /// detach as well, so a quorum queue also sorts its requeued messages back into queue order.
     pub failed: bool,

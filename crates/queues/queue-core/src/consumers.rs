@@ -7,7 +7,7 @@
 //!  consume ► in the rotation ──── served, or paused ──► out of the rotation
 //!              ▲                  (prefetch full, window full,   │
 //!              │                   no grant, not active,         │
-//!              └── unblocked ───── timed out) ◄──────────────────┘
+//!              └── unblocked ───── timed out, isolated) ◄────────┘
 //!
 //!  cancel  ► leaves the rotation permanently; kept while it has unsettled messages
 //! ```
@@ -15,6 +15,7 @@
 //! Invariant: a consumer is in the rotation if and only if it can receive a message, so dispatch
 //! never scans blocked consumers.
 
+mod conduct;
 mod snapshot;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -22,6 +23,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use model::id::{ConsumerId, Seq};
 use model::time::{Millis, Timestamp};
 
+use self::conduct::Conduct;
+pub(crate) use self::conduct::Isolation;
 use crate::command::Subscription;
 use crate::credit::Credit;
 use crate::message::{Message, NEVER};
@@ -58,13 +61,17 @@ pub(crate) struct Consumer {
     pub(crate) overdue: BTreeSet<Seq>,
     /// Lower bound on the delivery times of the unsettled messages; [`NEVER`] if there are none.
     pub(crate) unsettled_since: Timestamp,
+    pub(crate) conduct: Conduct,
     in_rotation: bool,
 }
 
 impl Consumer {
     /// Whether the consumer could receive a message, ignoring prefetch and grants.
     fn is_unblocked(&self) -> bool {
-        !self.cancelled && self.overdue.is_empty() && !self.is_window_full()
+        !self.cancelled
+            && self.overdue.is_empty()
+            && self.conduct.isolation.is_none()
+            && !self.is_window_full()
     }
 
     fn can_receive(&self) -> bool {
@@ -107,6 +114,7 @@ impl Consumer {
         self.subscription.credit_bytes > 0
             && self.is_window_full()
             && self.is_below_prefetch()
+            && self.conduct.isolation.is_none()
             && now <= self.credit.progress_at + BURST_STALL_TIMEOUT
             && (count < BURST_MESSAGES.start || (count < BURST_MESSAGES.end && bytes < BURST_BYTES))
     }
@@ -172,6 +180,8 @@ pub(crate) struct Consumers {
     awaiting_demand: usize,
     /// Caches that no window is full, so that [`Consumers::next_for_burst`] can skip its scan.
     no_full_window: bool,
+    /// Whether a consumer is in an [`Isolation::SoleTrial`].
+    has_sole_trial: bool,
 }
 
 impl Consumers {
@@ -235,6 +245,7 @@ impl Consumers {
             cancelled: false,
             overdue: BTreeSet::new(),
             unsettled_since: NEVER,
+            conduct: Conduct::default(),
             in_rotation: false,
         };
         self.next_join_order += 1;

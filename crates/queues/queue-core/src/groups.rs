@@ -52,6 +52,8 @@ pub(crate) enum Removal {
 enum Hold {
     Unsettled,
     Delayed,
+    /// Delayed until an operator decides.
+    Parked,
 }
 
 /// Groups with a lower rank are served first.
@@ -91,7 +93,7 @@ impl Group {
     fn count_mut(&mut self, hold: Hold) -> &mut u64 {
         match hold {
             Hold::Unsettled => &mut self.unsettled,
-            Hold::Delayed => &mut self.delayed,
+            Hold::Delayed | Hold::Parked => &mut self.delayed,
         }
     }
 
@@ -156,6 +158,9 @@ pub(crate) struct Groups {
     /// The number of [`Hold::Unsettled`] in `held`.
     #[serde(skip)]
     unsettled: u64,
+    /// The [`Hold::Parked`] in `held`.
+    #[serde(skip)]
+    parked: BTreeMap<GroupId, Seq>,
     #[serde(skip)]
     eligible: BTreeSet<(Rank, GroupId)>,
     #[serde(skip)]
@@ -174,6 +179,7 @@ impl Default for Groups {
             turns: 0,
             keyless_turn: 0,
             unsettled: 0,
+            parked: BTreeMap::new(),
             eligible: BTreeSet::new(),
             timers: BTreeSet::new(),
         }
@@ -263,8 +269,18 @@ impl Groups {
         self.messages.iter_from(self.cursor?).next()
     }
 
+    /// Parked groups do not count, because they would stop all others for good.
     fn has_room_for(&self, id: GroupId) -> bool {
-        self.table.len() < self.rules.max_groups as usize || self.table.contains_key(&id)
+        self.table.len() - self.parked.len() < self.rules.max_groups as usize || self.contains(id)
+    }
+
+    pub(crate) fn contains(&self, id: GroupId) -> bool {
+        self.table.contains_key(&id)
+    }
+
+    /// The parked groups and their messages.
+    pub(crate) fn parked(&self) -> &BTreeMap<GroupId, Seq> {
+        &self.parked
     }
 
     fn is_admitted(&self, seq: Seq) -> bool {
@@ -323,6 +339,17 @@ impl Groups {
         }
     }
 
+    /// Like [`Self::on_delayed`], for good. Returns `false` if the message has no key, or another
+    /// one has parked its group.
+    pub(crate) fn park(&mut self, seq: Seq) -> bool {
+        let id = self.group_of(seq).filter(|id| !self.parked.contains_key(id));
+        let Some(id) = id else { return false };
+        self.on_delayed(seq);
+        self.held.insert(seq, (id, Hold::Parked));
+        self.parked.insert(id, seq);
+        true
+    }
+
     /// Returns an unsettled or delayed message to its position in its group. Returns `false` if it
     /// has no key.
     pub(crate) fn put_back(&mut self, message: Message) -> bool {
@@ -347,8 +374,12 @@ impl Groups {
     fn end_hold(&mut self, seq: Seq, then: impl FnOnce(&mut Group)) -> Option<GroupId> {
         let (id, hold) = self.held.remove(&seq)?;
         self.unsettled -= u64::from(hold == Hold::Unsettled);
+        if hold == Hold::Parked {
+            self.parked.remove(&id);
+        }
         self.update(id, |group| {
             *group.count_mut(hold) -= 1;
+            group.busy_since.take_if(|_| hold == Hold::Parked);
             then(group);
         });
         Some(id)
@@ -358,6 +389,7 @@ impl Groups {
     pub(crate) fn clear(&mut self) {
         (self.messages, self.cursor) = (KeyedMessages::default(), None);
         self.held.retain(|_, (_, hold)| *hold == Hold::Unsettled);
+        self.parked.clear();
         self.update_all(|group| {
             (group.ready, group.delayed) = (VecDeque::new(), 0);
             group.busy_since = group.busy_since.filter(|_| group.unsettled > 0);
@@ -372,7 +404,8 @@ impl Groups {
                 self.table.entry(id).or_default().insert(message.seq);
             }
         }
-        for (id, hold) in self.held.values() {
+        for (seq, (id, hold)) in &self.held {
+            self.parked.extend((*hold == Hold::Parked).then_some((*id, *seq)));
             *self.table.entry(*id).or_default().count_mut(*hold) += 1;
             self.unsettled += u64::from(*hold == Hold::Unsettled);
         }

@@ -22,6 +22,8 @@ pub(crate) struct Message {
     pub(crate) delivery_count: u32,
     /// Number of requeues, failed or not. Stored in snapshots, but not in [`MessageMeta`].
     pub(crate) acquired_count: u32,
+    /// Grows with the requeues that the message may have caused. Stored like `acquired_count`.
+    pub(crate) suspicion: u8,
     pub(crate) priority: u8,
     /// Whether the message was delivered before, not counting a current unsettled delivery.
     pub(crate) delivered: bool,
@@ -39,6 +41,7 @@ impl Message {
             properties: meta.properties,
             delivery_count: meta.delivery_count,
             acquired_count: 0,
+            suspicion: 0,
             priority: meta.priority,
             delivered: meta.delivered,
         }

@@ -30,14 +30,17 @@
 //! The first three can be suspended while the head of a level is [paged out](paging).
 
 mod acquire;
+mod blame;
 pub mod browse;
 mod flow;
 mod lifecycle;
 pub mod paging;
+mod parking;
 mod safeguards;
 pub mod select;
 mod settle;
 mod snapshot;
+mod trial;
 
 use model::balance::{Balance, Exit};
 use model::id::{ConsumerId, Seq};
@@ -99,7 +102,7 @@ pub struct Queue {
     last_used_at: Timestamp,
     /// `Effect::Expired` was emitted for the current idle period.
     expired: bool,
-    /// Lower bound on the next consumer timeout.
+    /// Lower bound on the next consumer timeout, or end of an isolation.
     next_timeout: Timestamp,
     /// Scratch buffer, reused to avoid an allocation per requeue.
     requeue_buffer: Vec<Message>,
@@ -237,6 +240,7 @@ impl Queue {
             Command::Acquire { seq } => return self.acquire(now, seq, effects),
             Command::RemoveAcquired { seq } => self.remove_acquired(now, seq, effects),
             Command::DeleteMessage { seq } => return self.delete_message(now, seq, effects),
+            Command::RetryParked { seq } => return self.retry_parked(seq),
             Command::Consume(subscription) => return self.consume(now, subscription, effects),
             Command::Cancel { consumer } => self.cancel(now, consumer, effects),
             Command::Detach(detach) => self.detach(now, &detach, effects),
@@ -557,7 +561,7 @@ impl Queue {
             let lacks_key = group.is_none() && new.restored.is_none() && !self.settings.is_store();
             self.record_publish(lacks_key && self.settings.scheduling.groups.is_some());
             match group {
-                Some(group) => self.ready.push_keyed(message, group),
+                Some(group) => self.push_keyed(message, group),
                 None => self.ready.push(message),
             }
             if let Some(slot) = burst_consumer.or(self.consumers.next())
@@ -657,6 +661,7 @@ impl Queue {
 
     fn cancel(&mut self, now: Timestamp, consumer: ConsumerId, effects: &mut Vec<Effect>) {
         if let Some(slot) = self.consumers.find(consumer) {
+            self.begin_stop(now, slot, effects);
             self.unsubscribe(now, &[slot], effects);
         }
     }
@@ -676,6 +681,7 @@ impl Queue {
         self.consumers.cancel(&live);
         for &slot in &live {
             self.unassign(slot);
+            self.consumers.end_isolation(slot);
         }
         let any_cancelled = !live.is_empty();
         if any_cancelled {
@@ -746,8 +752,10 @@ impl Queue {
     fn dispatch(&mut self, now: Timestamp, effects: &mut Vec<Effect>) {
         while !self.ready.is_empty() {
             let Some(slot) = self.consumers.next() else { return };
-            let Some(message) = self.take_next(now, effects) else { return };
-            self.assign(now, slot, message, effects);
+            if !(self.ready.has_suspects() && self.wait_for_trial(now, slot, effects)) {
+                let Some(message) = self.take_next(now, effects) else { return };
+                self.assign(now, slot, message, effects);
+            }
             self.consumers.on_served(slot);
         }
     }
@@ -944,6 +952,7 @@ impl Queue {
             properties: SizeClass::from_len(incoming.properties_bytes),
             delivery_count: state.delivery_count,
             acquired_count: 0,
+            suspicion: 0,
             priority: self.settings.priority_level(incoming.priority),
             delivered: state.delivered,
         }

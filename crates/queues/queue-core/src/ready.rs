@@ -48,6 +48,8 @@ pub(crate) struct ReadyMessages {
     bytes: u64,
     /// Number of messages with a TTL.
     expiring: u64,
+    /// Number of messages that need a trial.
+    suspects: u64,
     /// See [`Queue::set_resident_messages`](crate::queue::Queue::set_resident_messages). `None` for a
     /// queue that cannot page.
     pub(crate) resident: Option<usize>,
@@ -63,6 +65,7 @@ impl ReadyMessages {
             len: 0,
             bytes: 0,
             expiring: 0,
+            suspects: 0,
             resident: (semantics == Semantics::Classic).then_some(DEFAULT_RESIDENT_MESSAGES),
         }
     }
@@ -88,6 +91,11 @@ impl ReadyMessages {
     /// Whether any message has a TTL.
     pub(crate) fn has_deadlines(&self) -> bool {
         self.expiring > 0
+    }
+
+    #[inline]
+    pub(crate) fn has_suspects(&self) -> bool {
+        self.suspects > 0
     }
 
     /// Appends a message, which must be newer than every message ever pushed to its level.
@@ -129,6 +137,11 @@ impl ReadyMessages {
         if let Some(groups) = &mut self.groups {
             groups.on_delayed(seq);
         }
+    }
+
+    /// See [`Groups::park`].
+    pub(crate) fn park(&mut self, seq: Seq) -> bool {
+        self.groups.as_mut().is_some_and(|groups| groups.park(seq))
     }
 
     /// See [`Groups::on_finished`].
@@ -208,7 +221,10 @@ impl ReadyMessages {
         }
         let level = self.level_mut(message.priority);
         if level.backlog.front_seq().is_some_and(|front| front < message.seq) {
-            return level.backlog.insert(&message);
+            level.backlog.insert(&message);
+            // A backlog has no room for the suspicion.
+            self.suspects -= u64::from(message.is_suspect());
+            return;
         }
         let previous = level.requeued.insert(message.seq, message);
         debug_assert!(previous.is_none(), "message requeued twice");
@@ -413,12 +429,14 @@ impl ReadyMessages {
         self.len += 1;
         self.bytes += u64::from(message.bytes);
         self.expiring += u64::from(message.expires_at != NEVER);
+        self.suspects += u64::from(message.is_suspect());
     }
 
     fn untrack(&mut self, message: &Message) {
         self.len -= 1;
         self.bytes -= u64::from(message.bytes);
         self.expiring -= u64::from(message.expires_at != NEVER);
+        self.suspects -= u64::from(message.is_suspect());
     }
 
     fn level_mut(&mut self, priority: u8) -> &mut PriorityLevel {
@@ -501,6 +519,7 @@ mod tests {
             bytes: 1,
             delivery_count: 0,
             acquired_count: 0,
+            suspicion: 0,
             priority: 0,
             delivered: false,
         }

@@ -7,7 +7,8 @@
 //! A run consists of messages with consecutive sequence numbers and otherwise equal metadata.
 //! `flags` and `priority` are single bytes; the other fields are varints. Fields in brackets are
 //! present only if their flag is set. `seq`, `expires at` and `timestamp` are deltas from the
-//! previous run. `bytes` carries the size class of the properties above its low 32 bits.
+//! previous run. `bytes` carries the size class of the properties above its low 32 bits, and the
+//! suspicion above that byte.
 
 use model::id::Seq;
 use model::time::Timestamp;
@@ -42,6 +43,7 @@ fn baseline(priority: u8) -> Entry {
         properties: SizeClass(0),
         delivery_count: 0,
         acquired_count: 0,
+        suspicion: 0,
         priority,
         delivered: false,
     };
@@ -85,7 +87,8 @@ fn encode_run(out: &mut Vec<u8>, previous: &Entry, (message, timestamp): &Entry,
     if flags & SEQ_GAP != 0 {
         varint::put_delta(out, expected, message.seq.0);
     }
-    varint::put(out, (u64::from(message.properties.0) << 32) | u64::from(message.bytes));
+    let upper = u16::from_le_bytes([message.properties.0, message.suspicion]);
+    varint::put(out, (u64::from(upper) << 32) | u64::from(message.bytes));
     if flags & EXPIRES != 0 {
         varint::put_delta(out, previous.0.expires_at.0, message.expires_at.0);
     }
@@ -135,10 +138,11 @@ fn decode_run(reader: &mut Reader<'_>, previous: &Entry) -> Result<(Entry, u64),
     let expected = previous.0.seq.0.wrapping_add(1);
     let seq = Seq(if has(SEQ_GAP) { reader.take_delta(expected)? } else { expected });
     let sizes = reader.take()?;
+    let [class, suspicion] = u16::try_from(sizes >> 32).unwrap_or(u16::MAX).to_le_bytes();
     let message = Message {
         seq,
         bytes: (sizes & 0xffff_ffff) as u32,
-        properties: SizeClass::try_from(u8::try_from(sizes >> 32).unwrap_or(u8::MAX))?,
+        properties: SizeClass::try_from(class)?,
         expires_at: if has(EXPIRES) {
             Timestamp(reader.take_delta(previous.0.expires_at.0)?)
         } else {
@@ -146,6 +150,7 @@ fn decode_run(reader: &mut Reader<'_>, previous: &Entry) -> Result<(Entry, u64),
         },
         delivery_count: if has(FAILED) { reader.take_as()? } else { 0 },
         acquired_count: if has(ACQUIRED) { reader.take_as()? } else { 0 },
+        suspicion,
         priority: if has(PRIORITY) { reader.byte()? } else { previous.0.priority },
         delivered: has(DELIVERED),
     };
@@ -166,6 +171,7 @@ mod tests {
             bytes: 1_000,
             delivery_count: 0,
             acquired_count: 0,
+            suspicion: 0,
             priority: 4,
             delivered: false,
         }
@@ -218,6 +224,7 @@ mod tests {
                 bytes: if bit(2) { u32::MAX } else { 0 },
                 delivery_count: if bit(3) { u32::MAX } else { 0 },
                 acquired_count: if bit(7) { u32::MAX } else { 0 },
+                suspicion: if bit(3) { u8::MAX } else { 0 },
                 priority: if bit(4) { u8::MAX } else { 0 },
                 delivered: bit(5),
             };

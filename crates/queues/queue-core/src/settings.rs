@@ -99,7 +99,7 @@ impl<'de> Deserialize<'de> for Settings {
 /// |---|---|---|
 /// | requeued messages | return to their original position | are delivered first, in requeue order |
 /// | priorities | up to `max_priority`, default 0 | 0 to 31, default 4 |
-/// | consumer timeout | requeues all of the consumer's messages as failed | requeues the overdue messages without a failure |
+/// | consumer timeout | requeues all of the consumer's messages, and is a failure | requeues the overdue messages, and is a failure only with groups or a multiplier |
 /// | message groups | no | yes |
 /// | unsettled messages prevent queue expiry | no | yes |
 /// | length limit after a requeue | applies before redelivery | applies after redelivery |
@@ -165,6 +165,17 @@ impl Settings {
     /// Whether the queue stores the messages that were [set aside](model::set_aside).
     pub fn is_store(&self) -> bool {
         self.safeguards.is_some_and(|it| it.is_store)
+    }
+
+    /// Whether failures have consequences, so that the queue looks for the message that caused them.
+    #[inline]
+    pub(crate) fn assigns_blame(&self) -> bool {
+        self.safeguards.is_some()
+            && (self.delivery_limit.is_some() || self.scheduling.retry.is_some())
+    }
+
+    pub(crate) fn is_over_delivery_limit(&self, failures: u32) -> bool {
+        self.delivery_limit.is_some_and(|limit| failures > limit)
     }
 
     /// Whether retries back off exponentially.

@@ -169,6 +169,16 @@ impl Unsettled {
         self.find_delivery(seq).map(|delivery| delivery.message)
     }
 
+    /// Changes a message, if it is here.
+    pub(crate) fn update(&mut self, seq: Seq, change: impl FnOnce(&mut Message)) {
+        let index = self.in_order.binary_search_by_key(&seq, |delivery| delivery.message.seq).ok();
+        let in_order = index.map(|index| &mut self.in_order[index]);
+        let out_of_order = self.out_of_order.get_mut(&seq).map(|entry| &mut entry.delivery);
+        if let Some(delivery) = out_of_order.or(in_order) {
+            change(&mut delivery.message);
+        }
+    }
+
     pub(crate) fn delivered_at(&self, seq: Seq) -> Option<Timestamp> {
         self.find_delivery(seq).map(|delivery| delivery.delivered_at)
     }
@@ -250,6 +260,7 @@ mod tests {
             bytes: 1,
             delivery_count: 0,
             acquired_count: 0,
+            suspicion: 0,
             priority: 0,
             delivered: true,
         }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use client_api::request::{ChannelId, Event, Outcome};
 use model::flow::{FlowCause, FlowReason};
+use model::groups::ParkedAction;
 use model::id::{ConnectionId, NodeId, QueueId, Seq};
 use model::message::Message;
 use model::mqtt::parse_session_queue;
@@ -346,6 +347,8 @@ pub enum MoveStep {
     /// Removes messages that are ready or wait for a retry, in the given order. The reply waits
     /// until that is durable.
     Delete,
+    /// Quorum queues only, from cluster version 2. Ignores the messages that are not parked.
+    Parked(ParkedAction),
 }
 
 /// Preconditions for deleting a queue. All conditions that are set must hold.

@@ -246,6 +246,50 @@ fn back_off_grows_and_ends_at_the_delivery_limit(fixture: &Fixture, via: Via) {
     fixture.await_field(queue, "/messages", 0);
 }
 
+fn only_the_job_that_ends_its_worker_reaches_the_limit(fixture: &Fixture, via: Via) {
+    let queue = &format!("crash-{via:?}");
+    let arguments = table! {
+        "x-delivery-limit" => 2, "x-dead-letter-exchange" => "", "x-dead-letter-routing-key" => "dead",
+    };
+    fixture.declare(queue, &arguments);
+    fixture.publish(queue, &["a1", "a2", "a3"]);
+    // Each worker is dropped with what it has received.
+    fixture.worker(queue, via).expect(["a1", "a2", "a3"]);
+    let mut finished = 0;
+    for _ in 0..2 {
+        fixture.cluster.await_depth(fixture.node, queue, 3 - finished);
+        let mut worker = fixture.worker(queue, via);
+        while let Some(job) = Some(worker.receive()).filter(|job| job.body != "a1") {
+            worker.ack(&job);
+            finished += 1;
+        }
+    }
+    assert_eq!(fixture.client().await_get(1, "dead").text(), "a1");
+    let mut worker = fixture.worker(queue, via);
+    for _ in finished..2 {
+        let job = worker.receive();
+        worker.ack(&job);
+    }
+    fixture.await_field(queue, "/messages", 0);
+}
+
+fn clean_stop_delays_no_job(fixture: &Fixture) {
+    let arguments = table! {
+        "x-delayed-retry-min" => 600_000, "x-delayed-retry-max" => 600_000,
+        "x-delayed-retry-multiplier" => 2,
+    };
+    fixture.declare("stop", &arguments);
+    fixture.publish("stop", &["a1", "a2", "a3"]);
+    let mut client = fixture.client();
+    client.consume(1, "stop", "worker").unwrap();
+    let jobs = client.await_deliveries(1, 3).unwrap();
+    client.cancel(1, "worker").unwrap();
+    client.nack(1, jobs[1].tag, false, true).unwrap();
+    client.ack(1, jobs[0].tag, false).unwrap();
+    client.close().unwrap();
+    fixture.worker("stop", Via::Consumer).expect(["a2", "a3"]);
+}
+
 fn lowest_max_unacked_applies(fixture: &Fixture, via: Via) {
     let queue = &format!("unacked-{via:?}");
     set_policy(&fixture.cluster, "policies", queue, &json!({ "max-unacked": 2 }));
@@ -348,6 +392,10 @@ fn limits_apply(mut fixture: Fixture) {
         back_off_grows_and_ends_at_the_delivery_limit(&fixture, via);
         lowest_max_unacked_applies(&fixture, via);
     }
+    for via in [Via::Consumer, Via::Stomp] {
+        only_the_job_that_ends_its_worker_reaches_the_limit(&fixture, via);
+    }
+    clean_stop_delays_no_job(&fixture);
     for via in Via::ALL {
         rate_spaces_deliveries(&fixture, via);
         pause_and_rate_change_while_a_worker_waits(&fixture, via);

@@ -314,8 +314,15 @@ fn exercise_scheduling(cluster: &Cluster, audit: &mut Audit) {
     for (queue, count) in [("limited-1", 4), ("grouped-1", 4), ("grouped-2", 4), ("keyless", 40)] {
         publish(&mut client, queue, count, 2);
     }
-    let tag = client.await_get_unacked(1, "limited-1").tag;
-    client.reject(1, tag, true).unwrap();
+    let parking = table! {
+        "x-queue-type" => "quorum", "x-group-by" => "routing-key", "x-delivery-limit" => 0,
+    };
+    client.declare_queue(1, "parking", DURABLE, &parking).unwrap();
+    publish(&mut client, "parking", 1, 2);
+    for queue in ["limited-1", "parking"] {
+        let tag = client.await_get_unacked(1, queue).tag;
+        client.reject(1, tag, true).unwrap();
+    }
     // Each group is blocked by as many messages as its concurrency allows.
     for queue in ["grouped-1", "grouped-2", "grouped-2"] {
         audit.observe(cluster);
@@ -329,12 +336,14 @@ fn exercise_scheduling(cluster: &Cluster, audit: &mut Audit) {
         &[
             "classic_queue.messages_delayed",
             "quorum_queue.message_groups.blocked_since",
+            "quorum_queue.message_groups.parked",
+            "object_metric.leveret_queue_groups_parked",
             "object_metric.leveret_queue_limited_seconds_total",
         ],
     );
     let problems = cluster.api(0).get_json("problems?fresh=true").to_string();
     assert!(problems.contains("40 of the last 64 lack header:missing"), "{problems}");
-    for queue in ["limited-1", "limited-2", "grouped-1", "grouped-2", "keyless"] {
+    for queue in ["limited-1", "limited-2", "grouped-1", "grouped-2", "keyless", "parking"] {
         assert!(cluster.api(1).delete(&format!("queues/%2F/{queue}")).status < 300);
     }
 }

@@ -122,9 +122,33 @@ pub enum QueueCommand {
         /// List the groups that have been blocked for the longest time.
         #[arg(long, conflicts_with = "key")]
         blocked: bool,
+        /// List the groups whose first message has exceeded the delivery limit.
+        #[arg(long, conflicts_with_all = ["key", "blocked"])]
+        parked: bool,
         /// List only the group with this key.
         #[arg(long)]
         key: Option<String>,
+    },
+    /// Delivers the first message of parked groups again, with its full number of attempts.
+    #[command(after_help = examples(&["retry_parked orders --all"]))]
+    RetryParked {
+        /// Queue name.
+        queue: String,
+        /// Which messages to retry.
+        #[command(flatten)]
+        parked: ParkedMessages,
+        /// Retry all parked groups.
+        #[arg(long, group = "parked")]
+        all: bool,
+    },
+    /// Deletes the first message of parked groups, so that they continue with the next.
+    #[command(after_help = examples(&["skip_parked orders --group ada"]))]
+    SkipParked {
+        /// Queue name.
+        queue: String,
+        /// Which messages to delete.
+        #[command(flatten)]
+        parked: ParkedMessages,
     },
     /// Lists or searches the messages of a queue without changing them.
     #[command(after_help = examples(&["browse_messages orders --body 4711 --limit 10"]))]
@@ -363,4 +387,16 @@ pub struct MoveOptions {
     /// Return once the move has started, instead of waiting for its end.
     #[arg(long = "no-wait")]
     pub no_wait: bool,
+}
+
+/// Selects parked messages.
+#[derive(Debug, Args)]
+#[group(id = "parked", required = true, multiple = false)]
+pub struct ParkedMessages {
+    /// The key of one group.
+    #[arg(long, value_name = "KEY")]
+    pub group: Option<String>,
+    /// Comma-separated IDs of the messages, as printed by `list_groups --parked`.
+    #[arg(long, value_delimiter = ',')]
+    pub ids: Option<Vec<String>>,
 }

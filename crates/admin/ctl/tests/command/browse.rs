@@ -51,7 +51,7 @@ fn list_groups_encodes_the_key_and_shows_the_holder() {
         "holder":{"consumer_tag":"t","connection_name":"c"}}]"#;
     let (_, out, _, requests) =
         run_ctl(&["-s", "list_groups", "q", "--key", "a&b"], &[(200, groups)]);
-    assert_eq!(out, "a&b\t3\t1\t0\t7\t5\tt\tc\t\t9\n");
+    assert_eq!(out, "a&b\t3\t1\t0\t7\t5\tt\tc\t\t9\t\n");
     assert_eq!(requests, ["GET /api/queues/%2F/q/groups?key=a%26b"]);
 }
 
@@ -135,4 +135,20 @@ fn import_dry_run_fails_if_the_import_would() {
     let (exit, out, _, requests) = run_ctl(&args, &[(200, report)]);
     assert_eq!((exit, out.as_str()), (Exit::Data, "refused\t/\tpolicy 'p'\t[]\tbad\n"));
     assert_eq!(requests, ["POST /api/dry-run/definitions {}"]);
+}
+
+#[test]
+fn parked_messages_are_selected_in_exactly_one_way() {
+    let (_, out, _, requests) =
+        run_ctl(&["retry_parked", "q", "--all"], &[(200, r#"{"count":2}"#)]);
+    assert_eq!(out, "Parked messages retried: 2\n");
+    assert!(requests[0].starts_with("POST /api/queues/%2F/q/parked/retry "), "{requests:?}");
+    assert!(requests[0].contains(r#""all":true"#), "{requests:?}");
+    for args in [
+        &["skip_parked", "q"][..],
+        &["skip_parked", "q", "--all"],
+        &["retry_parked", "q", "--all", "--group", "a"],
+    ] {
+        assert_eq!(run_ctl(args, &[]).0, Exit::Usage, "{args:?}");
+    }
 }

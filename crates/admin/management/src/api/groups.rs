@@ -1,5 +1,7 @@
 //! `/queues/VHOST/NAME/groups`: the message groups of a quorum queue.
 
+mod parked;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -25,7 +27,10 @@ use crate::http::response::ApiResponse;
 const LIST_BYTES: usize = 1 << 20;
 
 pub(super) fn routes() -> Vec<Route> {
-    vec![Route::new(Access::VhostPermission, handler!(list))]
+    [Route::new(Access::VhostPermission, handler!(list))]
+        .into_iter()
+        .chain(parked::routes())
+        .collect()
 }
 
 /// The query of a listing of message groups.
@@ -36,6 +41,8 @@ struct GroupParams {
     key: Option<String>,
     /// Selects the blocked groups, longest blocked first. Excludes `key`.
     blocked: Option<bool>,
+    /// Selects the parked groups. Excludes `key` and `blocked`.
+    parked: Option<bool>,
 }
 
 /// The messages that have the same key. Times are in milliseconds since the Unix epoch.
@@ -50,7 +57,7 @@ struct MessageGroup {
     key_truncated: bool,
     messages_ready: u64,
     messages_unacknowledged: u64,
-    /// Messages that wait for a retry.
+    /// Messages that wait for a retry, including a parked one.
     messages_delayed: u64,
     /// The ID of the oldest message in any state.
     oldest_id: String,
@@ -61,6 +68,9 @@ struct MessageGroup {
     due_at: Option<u64>,
     /// Set while ready messages wait for the group's concurrency: since when it has finished none.
     blocked_since: Option<u64>,
+    /// The ID of the message that has exceeded the delivery limit, and stops the group until it is
+    /// retried or skipped.
+    parked_id: Option<String>,
 }
 
 /// Lists up to 100 message groups of a queue, by default the largest.
@@ -71,12 +81,14 @@ struct MessageGroup {
     responses((status = 200, body = Vec<MessageGroup>)))]
 async fn list(uri: OriginalUri, cx: RequestContext) -> ApiResult {
     let queue = find_usable(&cx, "listing message groups").await?;
-    let GroupParams { key, blocked } = parse_query(&uri.0)?;
-    let selection = match (key, blocked.unwrap_or(false)) {
-        (None, false) => GroupSelection::Largest,
-        (None, true) => GroupSelection::Blocked,
-        (Some(key), false) => GroupSelection::One(cx.node.group_id(key.as_bytes())),
-        (Some(_), true) => return Err(ApiError::bad_request("give either key or blocked")),
+    let GroupParams { key, blocked, parked } = parse_query(&uri.0)?;
+    let selection = match (key, blocked.unwrap_or(false), parked.unwrap_or(false)) {
+        (None, false, false) => GroupSelection::Largest,
+        (None, true, false) => GroupSelection::Blocked,
+        (None, false, true) if cx.state.has_safeguards() => GroupSelection::Parked,
+        (None, false, true) => return Ok(ApiResponse::json(&Vec::<MessageGroup>::new())),
+        (Some(key), false, false) => GroupSelection::One(cx.node.group_id(key.as_bytes())),
+        _ => return Err(ApiError::bad_request("give only one of key, blocked and parked")),
     };
     let _memory = cx.memory.reserve(LIST_BYTES).await?;
     let listing = cx.node.groups(queue.id, selection).await?.ok_or_else(|| no_groups(&queue))?;
@@ -99,6 +111,7 @@ async fn list(uri: OriginalUri, cx: RequestContext) -> ApiResult {
             holder: holder.map(|holder| describe_holder(&cx, holder, &connections)),
             due_at: state.due_at.map(to_wall_time),
             blocked_since: state.blocked_since.map(to_wall_time),
+            parked_id: state.parked.map(|seq| seq.to_string()),
         }
     };
     let groups: Vec<MessageGroup> = listing.groups.into_iter().map(describe).collect();

@@ -18,6 +18,8 @@ response! {
         count: u64 = totals.groups,
         /// The groups that have a ready message and are within their limits.
         eligible: u64 = totals.eligible,
+        /// The groups that wait until their first message is retried or skipped.
+        parked: u64 = totals.parked,
         /// Ready messages that have no key.
         messages_without_key: u64 = totals.without_key,
         /// Whether ready messages wait for an entry in the group table.

@@ -75,7 +75,7 @@ const DETAILED_GAUGES: [QueueMetric; 8] = [
 /// A gauge by its full name. Queues for which it is undefined have no series.
 type OptionalGauge = (&'static str, &'static str, fn(&QueueStats) -> Option<f64>);
 
-const OPTIONAL_GAUGES: [OptionalGauge; 9] = [
+const OPTIONAL_GAUGES: [OptionalGauge; 10] = [
     (
         "rabbitmq_queue_head_message_timestamp",
         "Timestamp property of the oldest message",
@@ -108,6 +108,9 @@ const OPTIONAL_GAUGES: [OptionalGauge; 9] = [
         "Message groups that have a ready message and are within their limits",
         |queue| queue.groups.map(|totals| to_f64(totals.eligible)),
     ),
+    ("leveret_queue_groups_parked", "Message groups that wait for an operator", |queue| {
+        queue.groups.map(|totals| to_f64(totals.parked))
+    }),
     ("leveret_queue_messages_without_key", "Ready messages that have no group key", |queue| {
         queue.groups.map(|totals| to_f64(totals.without_key))
     }),

@@ -54,6 +54,7 @@ pub(super) enum ProblemKind {
     MessageRedeliveredInLoop,
     ConsumersTooSlow,
     ConsumerStuck,
+    GroupParked,
     GroupBlocked,
     GroupTableFull,
     GroupKeyMissing,
@@ -95,6 +96,7 @@ const QUORUM_STATUS: &str = "quorum_status --vhost={vhost} {name}";
 const RECONCILE_PLAN: &str = "reconcile plan --vhost={vhost} {name}";
 const QUEUE_SIZES: &str = "list_queues --vhost={vhost} name consumers messages message_bytes";
 const BLOCKED_GROUPS: &str = "list_groups --blocked --vhost={vhost} {name}";
+const PARKED_GROUPS: &str = "list_groups --parked --vhost={vhost} {name}";
 const ACTIVATION_LIST: &str = "activation list --journal={name}";
 
 const FILLING_REMEDY: &str = "Start consumers, purge or delete the queue, or limit its length with a \
@@ -146,6 +148,7 @@ impl ProblemKind {
             | Self::GroupBlocked
             | Self::GroupTableFull
             | Self::GroupKeyMissing => "problems.html#find-out-why-messages-wait",
+            Self::GroupParked => "work-queues.html#release-a-parked-group",
             Self::MessageRedeliveredInLoop => "problems.html#stop-a-redelivery-loop",
             Self::DeliveryLimitDiscards
             | Self::DeadLettersUndeliverable
@@ -498,13 +501,20 @@ impl ProblemKind {
                 "Resume the queue when its consumers may continue.",
                 "resume_queue --vhost={vhost} {name}",
             ),
+            Self::GroupParked => (
+                Warning,
+                Queue,
+                "A message group is parked in",
+                "Fix what makes the message fail, and run `leveretctl retry_parked`. To delete the \
+                 message and continue with the next, run `leveretctl skip_parked`.",
+                PARKED_GROUPS,
+            ),
             Self::GroupBlocked => (
                 Warning,
                 Queue,
                 "A message group is blocked in",
                 "Fix the consumer that holds the group's message, or close its connection. If the \
-                 message keeps failing, remove it with `leveretctl delete_messages`, or lower \
-                 delivery-limit.",
+                 message keeps failing, remove it with `leveretctl delete_messages`.",
                 BLOCKED_GROUPS,
             ),
             Self::GroupTableFull => (

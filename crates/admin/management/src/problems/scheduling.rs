@@ -27,6 +27,11 @@ pub(super) fn check(
         add(ProblemKind::QueuePaused, cause, format!("{} ready", stats.ready));
     }
     let (Some(grouping), Some(totals)) = (&scheduling.groups, stats.groups) else { return };
+    if totals.parked > 0 {
+        let cause = "A message has exceeded the delivery limit. The queue keeps it, and delivers \
+                     nothing of its group.";
+        add(ProblemKind::GroupParked, cause, format!("{} parked", totals.parked));
+    }
     if totals.is_table_full {
         let cause = "The backlog has more keys than the group table holds. Newer messages wait \
                      until a group has finished.";

@@ -45,7 +45,7 @@ use model::address::ClientAddress;
 use model::counters::{GlobalCounters, JournalStats, QueueExchangeCounter};
 use model::cursor::DelayedPosition;
 use model::flow::FlowReason;
-use model::groups::{GroupList, MemberPage};
+use model::groups::{GroupList, MemberPage, ParkedAction};
 use model::id::{NodeId, QueueId, Seq};
 use model::message::Message;
 use model::scheduling::{GroupId, GroupSelection};
@@ -818,6 +818,16 @@ impl AdminApi for FakeNode {
         seqs: Vec<Seq>,
     ) -> Answer<'a, Vec<Seq>> {
         Box::pin(async move { Ok(self.delete_seqs(queue.id, seqs)) })
+    }
+
+    fn resolve_parked<'a>(
+        &'a self,
+        _: &'a Principal,
+        queue: &'a Queue,
+        action: ParkedAction,
+        seqs: Vec<Seq>,
+    ) -> Answer<'a, Vec<Seq>> {
+        Box::pin(async move { Ok(self.resolve_seqs(queue.id, action, seqs)) })
     }
 
     fn stream_offsets(&self, queue: QueueId, command: OffsetCommand) -> Answer<'_, OffsetReply> {

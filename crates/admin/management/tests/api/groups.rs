@@ -1,6 +1,8 @@
 //! Listing message groups, and deleting messages by ID or by group.
 
+use metadata::command::Command;
 use model::message::Message;
+use model::version::V2;
 use serde_json::{Value, json};
 
 use crate::support::{TestApi, test_api};
@@ -26,6 +28,7 @@ async fn groups_are_selected_and_described() {
         "id": "0000000000000061", "key": "a", "key_encoding": "string", "key_truncated": false,
         "messages_ready": 3, "messages_unacknowledged": 2, "messages_delayed": 1,
         "oldest_id": "1", "oldest_age_ms": 500, "due_at": null, "blocked_since": 1200,
+        "parked_id": null,
         "holder": {
             "kind": "move", "consumer_tag": null, "channel": null, "connection_name": null,
             "user": null, "node": null,
@@ -83,4 +86,33 @@ async fn invalid_requests_delete_nothing() {
     assert_eq!(writer.post(DELETE, json!({"ids": ["1"]})).await.status, 401);
     assert_eq!(writer.get(GROUPS).await.status, 401);
     assert!(api.node.deleted_ids().is_empty());
+}
+
+#[tokio::test]
+async fn only_parked_messages_are_listed_retried_and_skipped() {
+    let api = with_keys("quorum", b"abc").await;
+    let resolve =
+        async |action: &str, body| api.post(&format!("queues/%2F/q/parked/{action}"), body).await;
+    let parked = async || api.get(&format!("{GROUPS}?parked=true")).await.json;
+    assert_eq!(resolve("retry", json!({"all": true})).await.status, 400);
+    let definition = json!({"group-by": "routing-key", "group-mode": "fair"});
+    api.put("policies/%2F/p", json!({"pattern": "q", "definition": definition})).await;
+    // Older nodes would not understand the requests.
+    assert_eq!(parked().await, json!([]));
+    assert_eq!(resolve("retry", json!({"all": true})).await.json, json!({"count": 0}));
+
+    api.node.apply(Command::RaiseVersion(V2)).unwrap();
+    assert_eq!(parked().await[0]["parked_id"], "3");
+    for (action, body, count) in [
+        ("retry", json!({"all": true}), 1),
+        ("retry", json!({"ids": ["2", "3"]}), 1),
+        ("skip", json!({"group": "a"}), 0),
+        ("skip", json!({"group": "c"}), 1),
+    ] {
+        assert_eq!(resolve(action, body).await.json, json!({"count": count}));
+    }
+    for body in [json!({}), json!({"all": true}), json!({"ids": ["3"], "group": "c"})] {
+        assert_eq!(resolve("skip", body).await.status, 400);
+    }
+    assert_eq!(api.node.deleted_ids(), [3]);
 }

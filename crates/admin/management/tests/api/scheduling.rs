@@ -42,7 +42,7 @@ async fn a_queue_reports_its_limits_and_why_messages_wait() {
         json!({
             "waiting_for": "rate", "delivery_rate": "5/s", "delivery_burst": 1,
             "message_groups": {
-                "by": "header:tenant", "mode": "fair", "count": 3, "eligible": 2,
+                "by": "header:tenant", "mode": "fair", "count": 3, "eligible": 2, "parked": 0,
                 "messages_without_key": 1, "table_full": false,
             },
         })
@@ -51,6 +51,7 @@ async fn a_queue_reports_its_limits_and_why_messages_wait() {
     for series in [
         r#"leveret_queue_groups{vhost="/",queue="q"} 3"#,
         r#"leveret_queue_groups_eligible{vhost="/",queue="q"} 2"#,
+        r#"leveret_queue_groups_parked{vhost="/",queue="q"} 0"#,
         r#"leveret_queue_messages_without_key{vhost="/",queue="q"} 1"#,
         r#"leveret_queue_paused{vhost="/",queue="q"} 0"#,
         r#"leveret_queue_limited_seconds_total{vhost="/",queue="q",reason="rate"} 7"#,
@@ -88,6 +89,7 @@ async fn a_pause_and_groups_that_do_not_work_are_problems() {
     let full = GroupTotals { is_table_full: true, ..old_backlog };
     assert_eq!(kinds(full, 0).await, json!(["group_table_full"]));
     assert_eq!(api.get("queues/%2F/q").await.json["message_groups"]["table_full"], true);
+    assert_eq!(kinds(GroupTotals { parked: 1, ..old_backlog }, 0).await, json!(["group_parked"]));
     let blocked = |since| GroupTotals { blocked_since: Some(Timestamp(since)), ..old_backlog };
     assert_eq!(kinds(blocked(1), 0).await, json!(["group_blocked"]));
     assert_eq!(kinds(blocked(u64::MAX), 0).await, json!([]));

@@ -2,6 +2,7 @@ use amq_protocol_types::FieldTable;
 use model::scheduling::{GroupBy, GroupMode, GroupRules, Rate, Scheduling};
 use model::settings::{DelayedRetry, RetryType};
 use model::time::Millis;
+use model::version::{INITIAL, V2};
 use serde_json::{Value, json};
 
 use super::{is_ordered, without_invalid_arguments};
@@ -184,4 +185,26 @@ fn a_redeclaration_compares_the_arguments_and_keeps_a_pause() {
     assert!(state.apply(pause).unwrap().queues_changed.is_empty());
     let queue = state.apply(original).unwrap().queue.unwrap();
     assert!(state.effective_queue(&queue).scheduling.is_paused);
+}
+
+#[test]
+fn an_ordered_queue_backs_off_by_default_from_cluster_version_2() {
+    let retry = |version, extra: Value| {
+        let mut arguments = json!({"group-by": "routing-key"});
+        arguments.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
+        let mut state = state();
+        if version == V2 {
+            state.apply(Command::RaiseVersion(V2)).unwrap();
+        }
+        let queue = state.apply(declare("quorum", &arguments)).unwrap().queue.unwrap();
+        let retry = state.effective_queue(&queue).scheduling.retry;
+        retry.map(|it| (it.min.0, it.max.0, it.multiplier))
+    };
+    assert_eq!(retry(INITIAL, json!({})), None);
+    assert_eq!(retry(V2, json!({})), Some((1_000, 60_000, Some(2))));
+    assert_eq!(retry(V2, json!({"delayed-retry-min": 5})), Some((5, 60_000, Some(2))));
+    let linear = json!({"delayed-retry-type": "all", "delayed-retry-min": 5});
+    assert_eq!(retry(V2, linear), Some((5, 5, None)));
+    assert_eq!(retry(V2, json!({"delayed-retry-type": "disabled"})), None);
+    assert_eq!(retry(V2, json!({"group-mode": "fair"})), None);
 }

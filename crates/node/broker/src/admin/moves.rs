@@ -88,11 +88,12 @@ pub(super) async fn status(
     })
 }
 
-/// See [`admin_api::AdminApi::delete_messages`].
-pub(super) async fn delete(
+/// Serves [`admin_api::AdminApi::delete_messages`] and [`admin_api::AdminApi::resolve_parked`].
+pub(super) async fn change(
     node: &Node,
     user: &Principal,
     queue: &Queue,
+    step: MoveStep,
     seqs: Vec<Seq>,
 ) -> Result<Vec<Seq>, Refusal> {
     let Queue { vhost, name, .. } = queue;
@@ -107,9 +108,9 @@ pub(super) async fn delete(
     let access = user.access(&state, vhost).await?;
     user.authorize(&access, |access| access.check_queue(&state, Right::Read, name)).await?;
     let connection = node.gateway.connections.internal().id;
-    let command = MoveCommand { connection, step: MoveStep::Delete, seqs };
+    let command = MoveCommand { connection, step, seqs };
     match browse::call(node, queue.id, QueueCommand::Move(command)).await {
-        Some(Reply::Moved(deleted)) => Ok(deleted),
-        _ => Err(unavailable("did not confirm a deletion, which may still take effect")),
+        Some(Reply::Moved(changed)) => Ok(changed),
+        _ => Err(unavailable("did not confirm the change, which may still take effect")),
     }
 }

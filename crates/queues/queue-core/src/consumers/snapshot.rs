@@ -4,7 +4,8 @@
 //!  next join order · consumer count · per consumer, by ID:
 //!      header · unsettled count, runs · state of the base credit, if any
 //!  priority count · per priority, highest first: rotation length, IDs in rotation order
-//!  flags (active, draining) · ID of the active consumer, if any
+//!  flags (active, draining, conduct) · ID of the active consumer, if any
+//!  conduct of each consumer, if any has one
 //! ```
 //!
 //! Runs are defined in `crate::run_length`. Slot indexes and derived counters are omitted, as are
@@ -16,7 +17,7 @@ use model::id::{ConsumerId, Seq};
 use model::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::{Consumer, Consumers, SingleActivePolicy};
+use super::{Conduct, Consumer, Consumers, Isolation, SingleActivePolicy};
 use crate::command::Subscription;
 use crate::credit::Credit;
 use crate::error::DecodeError;
@@ -25,6 +26,8 @@ use crate::varint::{self, Reader};
 
 const ACTIVE: u8 = 1;
 const DRAINING: u8 = 1 << 1;
+/// Only from cluster version 2.
+const CONDUCT: u8 = 1 << 2;
 
 /// Exceeds the largest window plus the largest delivery.
 const MAX_UNSENT_BYTES: u64 = 1 << 34;
@@ -55,12 +58,17 @@ impl Consumers {
                 varint::put(out, self.at(*slot).subscription.consumer.0);
             }
         }
+        let has_conduct = self.iter().any(|consumer| consumer.conduct != Conduct::default());
+        let flags = if has_conduct { CONDUCT } else { 0 };
         match self.active() {
             Some(active) => {
-                out.push(if self.draining { ACTIVE | DRAINING } else { ACTIVE });
+                out.push(flags | if self.draining { ACTIVE | DRAINING } else { ACTIVE });
                 varint::put(out, active.0);
             }
-            None => out.push(0),
+            None => out.push(flags),
+        }
+        for consumer in self.iter().filter(|_| has_conduct) {
+            varint::put_derived(out, &consumer.conduct);
         }
     }
 
@@ -106,7 +114,7 @@ impl Consumers {
                 consumers.ready_priorities.insert(priority);
             }
         }
-        let flags = reader.flags(ACTIVE | DRAINING)?;
+        let flags = reader.flags(ACTIVE | DRAINING | CONDUCT)?;
         if flags & ACTIVE != 0 {
             let slot = consumers.find(ConsumerId(reader.take()?));
             let active =
@@ -114,8 +122,14 @@ impl Consumers {
             consumers.active =
                 Some(active.ok_or(DecodeError::Value("invalid single active consumer"))?);
             consumers.draining = flags & DRAINING != 0;
-        } else if flags != 0 {
+        } else if flags & DRAINING != 0 {
             return Err(DecodeError::Flags(flags));
+        }
+        for slot in consumers.slots().filter(|_| flags & CONDUCT != 0).collect::<Vec<_>>() {
+            let conduct: Conduct = reader.take_derived()?;
+            consumers.has_sole_trial |=
+                matches!(conduct.isolation, Some((Isolation::SoleTrial, _)));
+            consumers.at_mut(slot).conduct = conduct;
         }
         let is_consistent = |slot| consumers.at(slot).in_rotation == consumers.can_receive(slot);
         if !consumers.slots().all(is_consistent) {
@@ -189,6 +203,7 @@ impl Consumer {
             cancelled,
             overdue,
             unsettled_since: header.unsettled_since,
+            conduct: Conduct::default(),
             in_rotation: false,
         })
     }

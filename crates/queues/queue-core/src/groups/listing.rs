@@ -20,12 +20,14 @@ const MAX_SCANNED: usize = 32_768;
 impl Groups {
     /// `ready` counts the messages with and without a key.
     pub(crate) fn totals(&self, ready: u64) -> GroupTotals {
+        let active = self.table.iter().filter(|(id, _)| !self.parked.contains_key(id));
         GroupTotals {
             groups: self.table.len() as u64,
             eligible: self.eligible.len() as u64,
             without_key: ready - self.len(),
             is_table_full: self.at_cursor().is_some() && !self.can_admit(),
-            blocked_since: self.table.values().filter_map(|it| self.blocked_since(it)).min(),
+            blocked_since: active.filter_map(|(_, it)| self.blocked_since(it)).min(),
+            parked: self.parked.len() as u64,
         }
     }
 
@@ -45,6 +47,7 @@ impl Groups {
             let since = match selection {
                 GroupSelection::Largest => None,
                 GroupSelection::Blocked => Some(self.blocked_since(group)?),
+                GroupSelection::Parked => self.parked.get(id).map(|_| group.busy_since)?,
                 GroupSelection::One(wanted) => (*id == wanted).then_some(None)?,
             };
             (size > 0).then_some((since, Reverse(size), *id))
@@ -65,6 +68,7 @@ impl Groups {
                 Hold::Delayed => {
                     state.due_at = state.due_at.into_iter().chain(delayed.due_at(seq)).min();
                 }
+                Hold::Parked => {}
             }
         }
         ranked.iter().map(|(.., id)| states[id]).collect()
@@ -82,6 +86,7 @@ impl Groups {
             oldest_unsettled: None,
             due_at: if let Status::Timed(time) = group.status { Some(time) } else { None },
             blocked_since: self.blocked_since(group),
+            parked: self.parked.get(&id).copied(),
         }
     }
 
@@ -97,7 +102,8 @@ impl Groups {
         let admitted = self.table.get(&id).into_iter().flat_map(|group| {
             group.ready.range(group.ready.partition_point(|seq| *seq < first)..).copied()
         });
-        let delayed = self.held.range(first..).filter(|(_, hold)| **hold == (id, Hold::Delayed));
+        let held = self.held.range(first..);
+        let delayed = held.filter(|(_, (other, hold))| *other == id && *hold != Hold::Unsettled);
         let mut seqs: Vec<Seq> = admitted.take(limit + 1).collect();
         seqs.extend(delayed.map(|(seq, _)| *seq).take(limit + 1));
         let mut rest =

@@ -16,7 +16,8 @@ pub(super) struct Keyed(pub(super) Message, pub(super) GroupId);
 impl Row<5> for Keyed {
     fn to_columns(self) -> [u64; 5] {
         let Self(message, group) = self;
-        let flags = [message.properties.0, message.priority, message.delivered.into(), 0];
+        let flags =
+            [message.properties.0, message.priority, message.delivered.into(), message.suspicion];
         let pair = |low: u32, high: u32| u64::from(low) | (u64::from(high) << 32);
         let counts = pair(message.delivery_count, message.acquired_count);
         let sizes = pair(message.bytes, u32::from_le_bytes(flags));
@@ -26,7 +27,7 @@ impl Row<5> for Keyed {
     fn from_columns([seq, group, sizes, expires_at, counts]: [u64; 5]) -> Self {
         let split = |pair: u64| ((pair & 0xffff_ffff) as u32, (pair >> 32) as u32);
         let ((bytes, flags), (delivery_count, acquired_count)) = (split(sizes), split(counts));
-        let [class, priority, delivered, _] = flags.to_le_bytes();
+        let [class, priority, delivered, suspicion] = flags.to_le_bytes();
         let message = Message {
             seq: Seq(seq),
             expires_at: Timestamp(expires_at),
@@ -34,6 +35,7 @@ impl Row<5> for Keyed {
             properties: SizeClass(class & 31),
             delivery_count,
             acquired_count,
+            suspicion,
             priority,
             delivered: delivered != 0,
         };

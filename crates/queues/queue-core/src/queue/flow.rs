@@ -47,6 +47,9 @@ impl Queue {
         message: Message,
         effects: &mut Vec<Effect>,
     ) {
+        if message.is_suspect() {
+            self.begin_trial(now, slot, &message);
+        }
         let consumer = self.consumers.at_mut(slot);
         if consumer.needs_grants() {
             consumer.grant -= 1;

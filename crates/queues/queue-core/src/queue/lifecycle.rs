@@ -7,7 +7,7 @@ use model::time::Timestamp;
 use super::browse::Stage;
 use super::{Queue, release};
 use crate::command::Reply;
-use crate::consumers::Consumers;
+use crate::consumers::{Consumer, Consumers};
 use crate::delayed::DelayedMessages;
 use crate::effect::{Effect, Removals};
 use crate::message::NEVER;
@@ -124,7 +124,8 @@ impl Queue {
                 let since = consumer.unsettled_since.min(waiting_since);
                 Some(since + consumer.timeout(&self.settings)?)
             });
-            self.next_timeout = deadlines.min().unwrap_or(NEVER);
+            let isolations = self.consumers.iter().filter_map(Consumer::isolated_until);
+            self.next_timeout = deadlines.chain(isolations).min().unwrap_or(NEVER);
         }
         self.catch_up(now, effects);
     }

@@ -83,7 +83,10 @@ impl Queue {
 
     #[inline]
     fn delivers_only_retries(&self) -> bool {
-        self.delayed.len() >= MAX_DELAYED && self.settings.has_retry_multiplier()
+        let parked = || self.ready.groups().map_or(0, |groups| groups.parked().len() as u64);
+        self.delayed.len() >= MAX_DELAYED
+            && self.delayed.len() >= MAX_DELAYED + parked()
+            && self.settings.has_retry_multiplier()
     }
 
     /// The message that may be delivered next, or `Ok(None)` if none is ready.

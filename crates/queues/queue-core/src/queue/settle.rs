@@ -5,6 +5,7 @@ use model::capacity::KEPT_CAPACITY;
 use model::id::{ConsumerId, Seq};
 use model::time::Timestamp;
 
+use super::blame::Verdict;
 use super::{Queue, release};
 use crate::command::{Detach, Outcome};
 use crate::consumers::ConsumerSlot;
@@ -49,18 +50,30 @@ impl Queue {
             let exit =
                 if outcome == Outcome::Accept { Exit::Acknowledged } else { Exit::Unreadable };
             self.balance.add_left(exit, messages);
+            if let Some(slot) = slot.filter(|_| messages > 0 && self.settings.assigns_blame()) {
+                let conduct = &mut self.consumers.at_mut(slot).conduct;
+                conduct.has_acknowledged = true;
+                conduct.rejected.clear();
+            }
         } else {
+            let held = unsettled.len();
             let mut requeued = std::mem::take(&mut self.requeue_buffer);
             unsettled.take(first, last, |message| requeued.push(*message));
             let failed = matches!(outcome, Outcome::Retry | Outcome::Lost)
                 || (outcome == Outcome::Nack && self.settings.has_retry_multiplier());
-            for message in requeued.drain(..) {
+            let judged = slot.filter(|_| failed && self.settings.assigns_blame());
+            for mut message in requeued.drain(..) {
                 self.untrack_unsettled(&message);
                 if outcome == Outcome::Discard {
                     self.discard(message, DeadLetterReason::Rejected, effects);
-                } else {
-                    self.requeue(now, message, failed, effects);
+                    continue;
                 }
+                let verdict = match judged.map(|slot| self.consumers.at_mut(slot)) {
+                    Some(consumer) => consumer.judge_failure(now, &mut message, outcome, held),
+                    None if failed => Verdict::Failed,
+                    None => Verdict::Returned,
+                };
+                self.requeue(now, message, verdict, effects);
             }
             requeued.shrink_to(KEPT_CAPACITY);
             self.requeue_buffer = requeued;
@@ -87,26 +100,34 @@ impl Queue {
         effects: &mut Vec<Effect>,
     ) {
         let mut requeued = Vec::new();
-        for &slot in slots {
-            let consumer = self.consumers.at_mut(slot);
-            requeued.extend(with_merge_keys(std::mem::take(&mut consumer.unsettled).deliveries()));
-            consumer.unsettled_since = NEVER;
-        }
         if !detach.gets.is_empty() {
             let all_gets = self.unsettled_gets.deliveries();
             let gets = all_gets.filter(|(message, _)| detach.gets.contains(&message.seq));
-            requeued.extend(with_merge_keys(gets));
+            // The client has asked for each of these, so it has started them.
+            let verdict = if detach.failed { Verdict::Failed } else { Verdict::Returned };
+            requeued.extend(with_merge_keys(gets, verdict));
             for &seq in &detach.gets {
                 self.unsettled_gets.take(seq, seq, |_| {});
             }
         }
+        let verdicts = if detach.failed {
+            self.judge_loss(slots, requeued.len())
+        } else {
+            vec![Verdict::Returned; slots.len()]
+        };
+        for (&slot, verdict) in slots.iter().zip(verdicts) {
+            let consumer = self.consumers.at_mut(slot);
+            let unsettled = std::mem::take(&mut consumer.unsettled);
+            requeued.extend(with_merge_keys(unsettled.deliveries(), verdict));
+            consumer.unsettled_since = NEVER;
+        }
         if requeued.is_empty() {
             return;
         }
-        requeued.sort_by_key(|(key, _)| *key);
-        for (_, message) in requeued {
+        requeued.sort_by_key(|(key, ..)| *key);
+        for (_, message, verdict) in requeued {
             self.untrack_unsettled(&message);
-            self.requeue(now, message, detach.failed, effects);
+            self.requeue(now, message, verdict, effects);
         }
         if self.settings.semantics == Semantics::Quorum {
             self.mark_used(now);
@@ -125,6 +146,7 @@ impl Queue {
         self.next_timeout = NEVER;
         let mut timed_out = false;
         for slot in self.consumers.slots().collect::<Vec<_>>() {
+            self.check_isolation(now, slot);
             let consumer = self.consumers.at_mut(slot);
             let Some(timeout) = consumer.timeout(&self.settings) else { continue };
             if !consumer.subscription.no_ack && !consumer.credit.waiting().is_empty() {
@@ -154,14 +176,17 @@ impl Queue {
                 Semantics::Classic => NEVER,
                 Semantics::Quorum => Timestamp(now.0.saturating_sub(timeout.0)),
             };
+            let verdicts = self.judge_timeout(slot);
+            let consumer = self.consumers.at_mut(slot);
             let overdue = consumer.unsettled.delivered_up_to(cutoff);
             if !consumer.cancelled {
                 consumer.overdue.extend(&overdue);
             }
             let (id, returned) = (consumer.subscription.consumer, overdue.len() as u64);
             effects.push(Effect::TimedOut { consumer: id, returned });
-            self.requeue_overdue(now, slot, &overdue, effects);
+            self.requeue_overdue(now, slot, &overdue, verdicts, effects);
             self.unassign(slot);
+            self.consumers.end_isolation(slot);
             let consumer = self.consumers.at(slot);
             if !consumer.unsettled.is_empty() {
                 self.next_timeout = self.next_timeout.min(consumer.unsettled_since + timeout);
@@ -179,18 +204,20 @@ impl Queue {
         now: Timestamp,
         slot: ConsumerSlot,
         overdue: &[Seq],
+        [earliest, others]: [Verdict; 2],
         effects: &mut Vec<Effect>,
     ) {
-        let failed = self.settings.semantics == Semantics::Classic;
         let mut requeued = std::mem::take(&mut self.requeue_buffer);
         let consumer = self.consumers.at_mut(slot);
+        let first = consumer.unsettled.deliveries().next().map(|(message, _)| message.seq);
         for seq in overdue {
             consumer.unsettled.take(*seq, *seq, |message| requeued.push(*message));
         }
         consumer.unsettled_since = consumer.unsettled.min_delivered_at();
         for message in requeued.drain(..) {
             self.untrack_unsettled(&message);
-            self.requeue(now, message, failed, effects);
+            let verdict = if Some(message.seq) == first { earliest } else { others };
+            self.requeue(now, message, verdict, effects);
         }
         requeued.shrink_to(KEPT_CAPACITY);
         self.requeue_buffer = requeued;
@@ -210,6 +237,9 @@ impl Queue {
         if !consumer.overdue.is_empty() {
             consumer.settle_overdue(first, last);
             recovered = consumer.overdue.is_empty();
+        }
+        if consumer.isolated_until().is_some() && consumer.assigned_count() == 0 {
+            self.consumers.end_isolation(slot);
         }
         if recovered || self.consumers.needs_election() {
             self.consumers.elect_active();
@@ -231,13 +261,13 @@ impl Queue {
         self.unsettled_bytes -= u64::from(message.bytes);
     }
 
-    /// Requeues a message, possibly after a retry delay, or discards it if it exceeds the delivery
-    /// limit.
+    /// Requeues a message, possibly after a retry delay, or parks or discards it if it exceeds the
+    /// delivery limit.
     fn requeue(
         &mut self,
         now: Timestamp,
         mut message: Message,
-        failed: bool,
+        verdict: Verdict,
         effects: &mut Vec<Effect>,
     ) {
         message.delivered = true;
@@ -245,12 +275,17 @@ impl Queue {
         if message.acquired_count >= super::LOOPING_REQUEUES {
             self.redelivery_loop = Some((message.seq, message.acquired_count));
         }
+        let failed = verdict.apply(&mut message, &self.settings);
         let Settings { delivery_limit, semantics, .. } = self.settings;
-        let retry = self.settings.scheduling.retry;
+        let retry =
+            self.settings.scheduling.retry.filter(|_| failed || verdict == Verdict::Returned);
         if failed {
             message.delivery_count = message.delivery_count.saturating_add(1);
-            if delivery_limit.is_some_and(|limit| message.delivery_count > limit) {
-                return self.discard(message, DeadLetterReason::DeliveryLimit, effects);
+            if self.settings.is_over_delivery_limit(message.delivery_count) {
+                if !self.park(message) {
+                    self.discard(message, DeadLetterReason::DeliveryLimit, effects);
+                }
+                return;
             }
             if semantics == Semantics::Classic && (delivery_limit.is_some() || retry.is_some()) {
                 effects.push(Effect::MetaChanged { seq: message.seq });
@@ -270,9 +305,10 @@ impl Queue {
 /// sort by them merges several holders without reordering any of them.
 fn with_merge_keys(
     deliveries: impl Iterator<Item = (Message, Timestamp)>,
-) -> impl Iterator<Item = (Seq, Message)> {
-    deliveries.scan(Seq(0), |highest, (message, _)| {
+    verdict: Verdict,
+) -> impl Iterator<Item = (Seq, Message, Verdict)> {
+    deliveries.scan(Seq(0), move |highest, (message, _)| {
         *highest = message.seq.max(*highest);
-        Some((*highest, message))
+        Some((*highest, message, verdict))
     })
 }

@@ -439,6 +439,7 @@ impl Loaded {
             properties: SizeClass(((slot.offset >> CLASS_SHIFT) & 31) as u8),
             delivery_count: extra.delivery_count,
             acquired_count: extra.acquired_count,
+            suspicion: 0,
             priority,
             delivered: slot.offset & DELIVERED != 0,
         }

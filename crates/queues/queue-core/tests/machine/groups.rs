@@ -206,6 +206,7 @@ fn groups_are_listed_by_size_by_blocked_time_or_by_key() {
         oldest_unsettled: None,
         due_at: Some(Timestamp(1_130)),
         blocked_since: Some(Timestamp(1_000)),
+        parked: None,
     };
     let working = GroupState {
         id: GroupId(2),
@@ -216,6 +217,7 @@ fn groups_are_listed_by_size_by_blocked_time_or_by_key() {
         oldest_unsettled: Some(Seq(2)),
         due_at: None,
         blocked_since: Some(Timestamp(1_030)),
+        parked: None,
     };
     let queue = &fixture.queue;
     assert_eq!(queue.list_groups(GroupSelection::Largest, 2), [working, retrying]);
@@ -228,6 +230,7 @@ fn groups_are_listed_by_size_by_blocked_time_or_by_key() {
         without_key: 1,
         is_table_full: false,
         blocked_since: retrying.blocked_since,
+        parked: 0,
     };
     assert_eq!(queue.group_totals(), Some(totals));
     assert_eq!(queue.group_members(GroupId(1), Seq(0)).unwrap().seqs, [Seq(1), Seq(5)]);

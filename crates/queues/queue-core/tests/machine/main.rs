@@ -4,6 +4,7 @@
 
 mod acquire;
 mod backup;
+mod blame;
 mod credit;
 mod dead_letters;
 mod delays;
@@ -12,6 +13,7 @@ mod groups;
 mod limits;
 mod message_age;
 mod model;
+mod parking;
 mod proptests;
 mod regressions;
 mod requeue;

@@ -570,6 +570,7 @@ impl Model {
                 Reply::Done
             }
             Command::DeleteMessage { .. } => unreachable!("the model of scheduling covers it"),
+            Command::RetryParked { .. } => unreachable!("the properties of blame cover it"),
             Command::Touch => {
                 self.mark_used();
                 Reply::Done

@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 
 use client_api::request::Outcome;
 use model::cursor::Cursor;
+use model::groups::ParkedAction;
 use model::id::{ConnectionId, ConsumerId, QueueId, Seq};
 use model::sequencing::NodeBoot;
 use model::time::Timestamp;
@@ -188,10 +189,13 @@ impl QueueStore {
         self.emit_effects(cx);
     }
 
-    /// Returns the listed messages that the connection now holds, or that were removed.
+    /// Returns the listed messages that the connection now holds, or to which the step was applied.
     fn apply_move(&mut self, cx: &mut Context<'_>, command: MoveCommand) -> Vec<Seq> {
         let MoveCommand { connection, step, mut seqs } = command;
         let owner = (cx.sender, connection);
+        if step == MoveStep::Parked(ParkedAction::RetryAll) {
+            seqs = self.queue.parked().collect();
+        }
         seqs.retain(|&seq| {
             let is_held = self.moves.get(&seq) == Some(&owner);
             match step {
@@ -208,8 +212,12 @@ impl QueueStore {
                     self.queue.apply(cx.now, Command::RemoveAcquired { seq }, &mut self.effects);
                     true
                 }
-                MoveStep::Delete => {
+                MoveStep::Parked(_) if !self.queue.is_parked(seq) => false,
+                MoveStep::Delete | MoveStep::Parked(ParkedAction::Skip) => {
                     self.run(cx, Command::DeleteMessage { seq }) == CoreReply::Count(1)
+                }
+                MoveStep::Parked(_) => {
+                    self.run(cx, Command::RetryParked { seq }) == CoreReply::Count(1)
                 }
                 _ => is_held,
             }

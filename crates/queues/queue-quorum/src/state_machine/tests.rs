@@ -212,8 +212,9 @@ fn a_deletion_removes_only_messages_that_nothing_holds() {
     fixture.apply_next(A, &vec![publish(); 3]);
     fixture.apply_next(A, &[move_step(7, MoveStep::Acquire, &[2])]);
     let delete = move_step(7, MoveStep::Delete, &[9, 3, 2]);
-    let outputs = fixture.apply_next(A, &[delete.clone(), delete]);
-    assert_eq!(replies(&outputs), ["Moved([Seq(3)])", "Moved([])"]);
+    let skip = move_step(7, MoveStep::Parked(model::groups::ParkedAction::Skip), &[1]);
+    let outputs = fixture.apply_next(A, &[delete.clone(), delete, skip]);
+    assert_eq!(replies(&outputs), ["Moved([Seq(3)])", "Moved([])", "Moved([])"]);
     assert_eq!([1, 2, 3].map(|seq| fixture.machine.is_live(Seq(seq))), [true, true, false]);
 }
 

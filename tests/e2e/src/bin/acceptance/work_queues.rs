@@ -47,7 +47,8 @@ pub(crate) fn measure(arguments: &[String]) -> Vec<Measurement> {
 }
 
 fn ordered() -> Table {
-    table! { "x-group-by" => "header:key" }
+    // The workers requeue every tenth message, and the default back-off would leave them idle.
+    table! { "x-group-by" => "header:key", "x-delayed-retry-type" => "disabled" }
 }
 
 /// Starts a cluster with a quorum queue, which the first node leads.

@@ -267,6 +267,61 @@ fn groups_survive_a_failover_a_snapshot_transfer_a_restart_and_a_restore() {
 }
 
 #[test]
+fn parked_groups_wait_for_an_operator_across_a_failover_a_restart_and_a_restore() {
+    let (mut fixture, queue) = (quorum(builder().start(), 1), "parking");
+    let arguments = table! {
+        "x-group-by" => "header:key", "x-delivery-limit" => 1, "x-delayed-retry-min" => 10,
+    };
+    let assert_parked = |fixture: &Fixture| {
+        fixture.assert_waiting(queue, 3, "groups");
+        fixture.await_field(queue, "/message_groups/parked", 3);
+        let path = format!("queues/%2F/{queue}/groups?parked=true");
+        let groups = fixture.cluster.api(fixture.node).get_json(&path);
+        assert!((0..3).all(|row| groups[row]["parked_id"] == groups[row]["oldest_id"]), "{groups}");
+    };
+    fixture.declare(queue, &arguments);
+    let mut worker = fixture.worker(queue, Via::Consumer);
+    for bodies in [["a1", "a2"], ["b1", "b2"], ["c1", "c2"]] {
+        fixture.publish(queue, &bodies);
+        for _ in 0..2 {
+            let [job] = worker.expect([bodies[0]]);
+            worker.requeue(&job);
+        }
+    }
+    fixture.publish(queue, &["d1"]);
+    let [other] = worker.expect(["d1"]);
+    worker.ack(&other);
+    fixture.await_field(queue, "/messages", 6);
+    assert_parked(&fixture);
+    let problems = fixture.cluster.api(2).get_json("problems?fresh=true").to_string();
+    assert!(problems.contains("group_parked"), "{problems}");
+
+    fixture.cluster.await_replicated(0, queue);
+    fixture.cluster.kill(0);
+    assert_parked(&fixture);
+    fixture.cluster.start(0);
+    fixture.kill_and_restart();
+    assert_parked(&fixture);
+    let backup = fixture.cluster.nodes[0].temp_dir().join("backup");
+    fixture.ctl(&["backup", backup.to_str().unwrap()]);
+    let restored = quorum(builder().size(1).start(), 0);
+    restored.ctl(&["restore", backup.to_str().unwrap()]);
+    assert_parked(&restored);
+
+    fixture.node = (fixture.cluster.await_leader(queue) + 1) % 3;
+    let mut worker = fixture.worker(queue, Via::Consumer);
+    fixture.ctl(&["retry_parked", queue, "--group", "a"]);
+    let [a1] = worker.expect(["a1"]);
+    worker.ack(&a1);
+    worker.expect(["a2"]);
+    fixture.ctl(&["skip_parked", queue, "--group", "b"]);
+    worker.expect(["b2"]);
+    fixture.ctl(&["retry_parked", queue, "--all"]);
+    worker.expect(["c1"]);
+    fixture.await_field(queue, "/message_groups/parked", 0);
+}
+
+#[test]
 fn policy_gives_groups_to_a_queue_of_version_0_3_0() {
     let release = Path::new(golden::DIRECTORY).join("0.3.0");
     let (_root, cluster) =

@@ -686,6 +686,7 @@ export interface MessageGroup {
   messages_unacknowledged: number;
   oldest_age_ms?: number | null;
   oldest_id: string;
+  parked_id?: string | null;
 }
 
 export interface MessageGroups {
@@ -698,6 +699,7 @@ export interface MessageGroups {
   max_length?: number;
   messages_without_key: number;
   mode: string;
+  parked: number;
   rate?: string;
   table_full: boolean;
 }
@@ -934,6 +936,16 @@ export interface Parameter {
 
 export interface ParameterValue {
   value: unknown;
+}
+
+export interface ParkedResult {
+  count: number;
+}
+
+export interface ParkedSelection {
+  all?: boolean | null;
+  group?: string | null;
+  ids?: Array<string> | null;
 }
 
 export interface PasswordHash {

@@ -10,37 +10,40 @@ import { Badges, Name } from "../ui/text";
 import { deleteMessages, deletionPath } from "./deletion";
 import { queuePath } from "./links";
 import { ConfirmRemoval } from "./loss";
+import { ParkedActions, ParkedNotice } from "./parked";
 import { HOLDERS } from "./Unacknowledged";
 
 /** Lists message groups. It is not polled, because the broker reads a message for each key. */
 export function Groups({ queue }: { queue: Queue }) {
-  const [key, blocked] = [useParam("key"), useParam("blocked")];
+  const [key, show] = [useParam("key"), useParam("show")];
   const url = queuePath(queue);
   const groups = useResource<MessageGroup[]>(
-    withQuery(`${url}/groups`, key ? { key } : { blocked }),
+    withQuery(`${url}/groups`, key ? { key } : show ? { [show]: "true" } : {}),
     { poll: false },
   );
   return (
     <>
+      <ParkedNotice queue={queue} />
       <form
-        key={`${blocked}:${key}`}
+        key={`${show}:${key}`}
         class="search"
         role="search"
         onSubmit={(event) => {
           event.preventDefault();
-          setParams({ key: new Values(event.currentTarget).text("key"), blocked: "" });
+          setParams({ key: new Values(event.currentTarget).text("key"), show: "" });
         }}
       >
         <Row>
           <Select
             label="Show"
-            name="blocked"
-            initial={blocked}
+            name="show"
+            initial={show}
             choices={[
               ["", "The 100 largest groups"],
-              ["true", "The 100 longest blocked groups"],
+              ["blocked", "The 100 longest blocked groups"],
+              ["parked", "The 100 longest parked groups"],
             ]}
-            onChange={(blocked) => setParams({ blocked, key: "" })}
+            onChange={(show) => setParams({ show, key: "" })}
           />
           <Input label="Exact key" name="key" type="search" defaultValue={key} />
         </Row>
@@ -51,7 +54,7 @@ export function Groups({ queue }: { queue: Queue }) {
       <Loaded from={groups}>
         {(rows) => (
           <DataTable<MessageGroup>
-            label={key ? "matching groups" : blocked ? "blocked groups" : "groups"}
+            label={key ? "matching groups" : show ? `${show} groups` : "groups"}
             isFiltered
             rows={rows}
             hint="A group exists while it has messages. It is blocked while its ready messages wait for an earlier one."
@@ -80,9 +83,22 @@ export function Groups({ queue }: { queue: Queue }) {
                   />
                 ),
               },
-              { title: "Next attempt", cell: (group) => dateTime(group.due_at) },
+              {
+                title: "Next attempt",
+                cell: (group) =>
+                  group.parked_id ? <Badges of={["parked"]} /> : dateTime(group.due_at),
+              },
               numeric("Blocked for", (group) => age(group.blocked_since)),
-              rowActions((group) => <Purge queue={queue} group={group} />),
+              rowActions((group) => (
+                <>
+                  {group.parked_id && (
+                    <ParkedActions queue={queue} id={group.parked_id}>
+                      <Key group={group} />
+                    </ParkedActions>
+                  )}
+                  <Purge queue={queue} group={group} />
+                </>
+              )),
             ]}
           />
         )}

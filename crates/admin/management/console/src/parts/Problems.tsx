@@ -217,6 +217,7 @@ const QUEUE_TABS: Record<string, string> = {
   consumers_too_slow: "?tab=consumers",
   consumer_stuck: "?tab=unacknowledged",
   message_redelivered_in_loop: "?tab=messages",
+  group_parked: "?tab=groups&show=parked",
   group_blocked: "?tab=groups",
   group_table_full: "?tab=groups",
 };

@@ -33,14 +33,16 @@ function explainWait(queue: Queue) {
   }
 }
 
-function explainGroups({ mode, concurrency, rate }: MessageGroups) {
+function explainGroups({ mode, concurrency, rate, parked }: MessageGroups) {
   const isOrdered = mode === "ordered";
   const causes = [
+    parked && "is parked",
     isOrdered && "is still processing an earlier message",
     !isOrdered && concurrency && `has reached its concurrency of ${concurrency}`,
     rate && `has reached its rate of ${rate}`,
   ];
   const remedies = [
+    parked && "retry or skip the parked messages",
     concurrency && "finish messages sooner",
     isOrdered && "use more keys",
     !isOrdered && concurrency && "raise group-concurrency",

@@ -1,7 +1,7 @@
 //! Message groups and deletions. Every quorum queue is grouped by the bodies of its messages.
 
 use metadata::objects::queue::QueueKind;
-use model::groups::{GroupKey, GroupList, ListedGroup, MemberPage};
+use model::groups::{GroupKey, GroupList, ListedGroup, MemberPage, ParkedAction};
 use model::id::{QueueId, Seq};
 use model::scheduling::{GroupId, GroupSelection, GroupState};
 use model::time::Timestamp;
@@ -27,6 +27,21 @@ impl FakeNode {
         seqs
     }
 
+    /// Only the third message is parked.
+    pub(super) fn resolve_seqs(
+        &self,
+        queue: QueueId,
+        action: ParkedAction,
+        mut seqs: Vec<Seq>,
+    ) -> Vec<Seq> {
+        seqs.retain(|seq| *seq == Seq(3));
+        match action {
+            ParkedAction::Retry => seqs,
+            ParkedAction::RetryAll => vec![Seq(3)],
+            ParkedAction::Skip => self.delete_seqs(queue, seqs),
+        }
+    }
+
     fn keys(&self, queue: QueueId) -> Option<Vec<(Seq, Vec<u8>)>> {
         let inner = self.inner.lock();
         let bodies = inner.queues[&queue].iter().map(|(message, _)| message.body().to_vec());
@@ -34,7 +49,7 @@ impl FakeNode {
         is_quorum.then(|| (1..).map(Seq).zip(bodies).collect())
     }
 
-    /// Each message is listed as a group, and the first one is blocked.
+    /// Each message is listed as a group, the first one is blocked, and the third is parked.
     pub(super) fn list_groups(
         &self,
         queue: QueueId,
@@ -50,6 +65,7 @@ impl FakeNode {
                 oldest_unsettled: Some(oldest),
                 due_at: None,
                 blocked_since: (oldest == Seq(1)).then_some(Timestamp(1200)),
+                parked: (oldest == Seq(3)).then_some(oldest),
             },
             key: Some(GroupKey { bytes, is_truncated: false }),
             arrived_at: Some(Timestamp(1000)),
@@ -58,6 +74,7 @@ impl FakeNode {
         let groups = self.keys(queue)?.into_iter().map(describe).filter(|group| match selection {
             GroupSelection::Largest => true,
             GroupSelection::Blocked => group.state.blocked_since.is_some(),
+            GroupSelection::Parked => group.state.parked.is_some(),
             GroupSelection::One(id) => group.state.id == id,
         });
         Some(GroupList { groups: groups.collect(), by: None, now: Timestamp(1500) })

@@ -81,7 +81,7 @@ pub(super) fn retry_policy(command: &QueueCommand) -> RetryPolicy {
     RetryPolicy {
         lost_reply,
         outlives_caller: matches!(command, C::Consume(_) | C::Cancel { .. })
-            || matches!(command, C::Move(it) if it.step != MoveStep::Delete),
+            || matches!(command, C::Move(it) if matches!(it.step, MoveStep::Acquire | MoveStep::Remove)),
         // The next active node needs `Hello` to recognize this boot.
         survives_failover: matches!(command, C::Consume(_) | C::Count | C::Hello),
     }

@@ -2,6 +2,7 @@
 
 use amq_protocol_types::{AMQPValue, FieldTable};
 use client_api::request::Outcome;
+use model::groups::ParkedAction;
 use model::id::QueueId;
 use proptest::prelude::*;
 use queue_core::effect::DeadLetterReason;
@@ -274,6 +275,10 @@ fn commands_match_golden() {
         },
         C::Skipped,
     ]);
+    commands.extend([ParkedAction::Retry, ParkedAction::RetryAll, ParkedAction::Skip].map(|it| {
+        let step = MoveStep::Parked(it);
+        C::Move(MoveCommand { connection: ConnectionId(2), step, seqs: vec![Seq(9)] })
+    }));
     // `Invalid` has no encoding of its own.
     golden::assert_covers! { commands;
         C::Publish(..), C::Settle { .. }, C::Sent { .. }, C::Limit { .. }, C::Grant { .. },

@@ -1,0 +1,62 @@
+import type { ComponentChildren } from "preact";
+import { send } from "../api/client";
+import type { ParkedResult, ParkedSelection, Queue } from "../api/types";
+import { plural } from "../lib/format";
+import { Action, Confirm, FormDialog } from "../ui/dialog";
+import { Notice } from "../ui/layout";
+import { toast } from "../ui/toast";
+import { queuePath } from "./links";
+
+async function resolve(queue: Queue, action: "retry" | "skip", selection: ParkedSelection) {
+  const url = `${queuePath(queue)}/parked/${action}`;
+  const { count } = await send<ParkedResult>("POST", url, selection);
+  const done = action === "retry" ? "retried" : "skipped";
+  toast(`${plural(count, "parked message")} ${done}`, count ? undefined : "warn");
+}
+
+/** Says how many groups are parked, and offers to retry them all. */
+export function ParkedNotice({ queue }: { queue: Queue }) {
+  const parked = queue.message_groups?.parked;
+  if (!parked) return null;
+  return (
+    <Notice tone="warn">
+      {plural(parked, "group")} parked at the delivery limit. Retry or skip the first message of
+      each. <Retry queue={queue} label="Retry all" selection={{ all: true }} />
+    </Notice>
+  );
+}
+
+/** Retries or skips the message `id`. The children name its group. */
+export function ParkedActions(props: { queue: Queue; id: string; children: ComponentChildren }) {
+  const { queue, id, children } = props;
+  return (
+    <>
+      <Retry queue={queue} label="Retry" selection={{ ids: [id] }} />
+      <Confirm
+        inRow
+        label="Skip"
+        title="Skip the parked message?"
+        onSubmit={() => resolve(queue, "skip", { ids: [id] })}
+      >
+        <p>
+          <strong>1 message</strong>, with the ID {id}, will be permanently deleted. The group{" "}
+          {children} continues without it.
+        </p>
+      </Confirm>
+    </>
+  );
+}
+
+function Retry(props: { queue: Queue; label: string; selection: ParkedSelection }) {
+  const { queue, label, selection } = props;
+  const dialog = (
+    <FormDialog
+      title={selection.all ? "Retry all parked messages?" : "Retry the parked message?"}
+      submit={label}
+      onSubmit={() => resolve(queue, "retry", selection)}
+    >
+      <p>A retried message has its full number of attempts, and stays first in its group.</p>
+    </FormDialog>
+  );
+  return <Action label={label} kind="quiet" dialog={dialog} />;
+}

@@ -1,0 +1,88 @@
+//! `/queues/VHOST/NAME/parked`: retrying or skipping the messages that have parked their groups.
+
+use model::groups::ParkedAction;
+use model::id::Seq;
+use model::scheduling::GroupSelection;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::{find_usable, no_groups};
+use crate::api::access::Access;
+use crate::api::context::RequestContext;
+use crate::api::moves::parse_ids;
+use crate::api::router::{Route, handler};
+use crate::http::error::{ApiError, ApiResult};
+use crate::http::response::ApiResponse;
+
+pub(super) fn routes() -> [Route; 2] {
+    [handler!(retry), handler!(skip)].map(|handler| Route::new(Access::VhostPermission, handler))
+}
+
+/// Selects parked messages. Needs exactly one of the fields.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(examples(json!({"group": "ada"})))]
+struct ParkedSelection {
+    /// Up to 10,000 message IDs, which groups list as `parked_id`.
+    ids: Option<Vec<String>>,
+    /// The key of a message group.
+    group: Option<String>,
+    /// Selects all parked messages of the queue. Only for a retry.
+    all: Option<bool>,
+}
+
+/// The result of retrying or skipping parked messages.
+#[derive(Debug, Serialize, ToSchema)]
+struct ParkedResult {
+    /// The number of selected messages that were parked. Any others are left alone.
+    count: usize,
+}
+
+/// Delivers parked messages again, with a delivery count of 0, before the rest of their groups.
+///
+/// Requires read permission on the queue. Fails with 400 for a queue without groups.
+#[utoipa::path(post, path = "/queues/{vhost}/{name}/parked/retry",
+    request_body = ParkedSelection, responses((status = 200, body = ParkedResult)))]
+async fn retry(cx: RequestContext) -> ApiResult {
+    resolve(&cx, ParkedAction::Retry).await
+}
+
+/// Deletes parked messages, so that their groups continue without them.
+///
+/// Requires read permission on the queue. Fails with 400 for a queue without groups.
+#[utoipa::path(post, path = "/queues/{vhost}/{name}/parked/skip",
+    request_body = ParkedSelection, responses((status = 200, body = ParkedResult)))]
+async fn skip(cx: RequestContext) -> ApiResult {
+    resolve(&cx, ParkedAction::Skip).await
+}
+
+async fn resolve(cx: &RequestContext, action: ParkedAction) -> ApiResult {
+    let queue = find_usable(cx, "retrying or skipping parked messages").await?;
+    let ParkedSelection { ids, group, all } = cx.decode()?;
+    if cx.state.effective_queue(&queue).scheduling.groups.is_none() {
+        return Err(no_groups(&queue));
+    }
+    let (action, seqs) = match (ids, group, all.unwrap_or(false)) {
+        (Some(ids), None, false) => (action, parse_ids(&ids)?.into_iter().map(Seq).collect()),
+        (None, Some(key), false) => {
+            let selection = GroupSelection::One(cx.node.group_id(key.as_bytes()));
+            let groups = cx.node.groups(queue.id, selection).await?.into_iter();
+            (action, groups.flat_map(|list| list.groups).filter_map(|it| it.state.parked).collect())
+        }
+        (None, None, true) if action == ParkedAction::Retry => (ParkedAction::RetryAll, Vec::new()),
+        _ => {
+            return Err(ApiError::bad_request(
+                "give exactly one of ids, group and, for a retry, all",
+            ));
+        }
+    };
+    let mut count = 0;
+    // Nothing is parked before cluster version 2, whose command older nodes cannot read.
+    if cx.state.has_safeguards() {
+        count = cx.node.resolve_parked(&cx.user, &queue, action, seqs).await?.len();
+    }
+    let ([vhost, queue], by) = (cx.params(), cx.actor.as_str());
+    let verb = if action == ParkedAction::Skip { "skipped" } else { "retried" };
+    tracing::info!(target: "audit", by, vhost, queue, count, "{verb} parked messages");
+    Ok(ApiResponse::json(&ParkedResult { count }))
+}
