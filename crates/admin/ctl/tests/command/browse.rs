@@ -149,6 +149,7 @@ fn parked_messages_are_selected_in_exactly_one_way() {
         &["skip_parked", "q", "--all"],
         &["retry_parked", "q", "--all", "--group", "a"],
     ] {
-        assert_eq!(run_ctl(args, &[]).0, Exit::Usage, "{args:?}");
+        let line = ["leveretctl"].iter().chain(args);
+        assert!(<crate::Arguments as clap::Parser>::try_parse_from(line).is_err(), "{args:?}");
     }
 }
