@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::balance;
 use crate::client::http;
-use crate::operator::{Operator, eventually};
+use crate::operator::{Operator, STORE, eventually, has_store};
 use crate::world::host;
 
 /// The most that a journal without messages may occupy, for any number of queues: five free
@@ -40,6 +40,10 @@ async fn remove_leftovers(node: usize) -> Result<()> {
         let suffix = if queue["type"] == "stream" { "" } else { "/contents" };
         let path = format!("queues/%2F/{}{suffix}", queue["name"].as_str().unwrap_or_default());
         http::request(node, "DELETE", &path, &Value::Null).await?;
+    }
+    if has_store(node).await? {
+        http::request(node, "DELETE", &format!("queues/%2F/{STORE}/contents"), &Value::Null)
+            .await?;
     }
     Ok(())
 }

@@ -7,6 +7,7 @@
 //!  sweep ─► one process per seed ─► scenario ─┬─ workload ─► oracle
 //!                                             ├─ definitions
 //!                                             ├─ auto_ack
+//!                                             ├─ defaults
 //!                                             ├─ delayed
 //!                                             ├─ shovel
 //!                                             ├─ stream
@@ -25,6 +26,7 @@ mod balance;
 mod baseline;
 mod client;
 mod deduplication;
+mod defaults;
 mod definitions;
 mod delayed;
 mod entropy;

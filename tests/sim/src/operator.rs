@@ -16,6 +16,8 @@ use crate::world::{self, host};
 
 /// The name of the journal pair.
 pub(crate) const JOURNAL: &str = "pair";
+/// The queue of the messages that were set aside, which listings omit.
+pub(crate) const STORE: &str = "amq.set-aside";
 /// How long the cluster may take to make progress when no fault is active.
 const RECOVERY_TIMEOUT: Duration = Duration::from_mins(2);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(25);
@@ -71,6 +73,13 @@ pub(crate) async fn retry<T>(
 
 pub(crate) async fn health_check(node: usize, name: &str) -> Result<()> {
     http::get(node, &format!("health/checks/{name}")).await.map(drop)
+}
+
+pub(crate) async fn has_store(node: usize) -> Result<bool> {
+    match http::get(node, &format!("queues/%2F/{STORE}?disable_stats=true")).await {
+        Err(error) if error.root_cause().to_string().starts_with("404") => Ok(false),
+        result => result.map(|_| true),
+    }
 }
 
 /// Returns the name of a node in the HTTP API.
@@ -257,6 +266,8 @@ impl Operator {
             .into_iter()
             .flatten()
             .filter(|queue| queue["type"] == "quorum" || queue["type"] == "stream");
-        Ok(queues.filter_map(|queue| Some(queue["name"].as_str()?.to_owned())).collect())
+        let names = queues.filter_map(|queue| queue["name"].as_str()).filter(|name| *name != STORE);
+        let store = has_store(node).await?.then_some(STORE);
+        Ok(names.chain(store).map(str::to_owned).collect())
     }
 }

@@ -39,6 +39,8 @@ pub(crate) struct Plan {
     pub(crate) has_work_queues: bool,
     /// Whether the run includes consumers with automatic acknowledgement.
     pub(crate) has_auto_ack: bool,
+    /// Whether the run includes careless applications with default settings.
+    pub(crate) has_defaults: bool,
     /// Whether the run consists of the balance workload alone.
     pub(crate) compares_balances: bool,
     pub(crate) segment_size: u64,
@@ -118,6 +120,7 @@ impl Plan {
                 || matches!(first_fault, Fault::Shortage | Fault::LocalAlarm),
             has_work_queues: Self::includes_work_queues(seed),
             has_auto_ack: auto_ack_rng.one_in(4) || first_fault == Fault::Isolation,
+            has_defaults: Self::includes_defaults(seed),
             compares_balances: false,
             // Below the configurable minimum, so that short runs reach compaction and snapshots.
             segment_size: if first_fault.runs_alone() || one_in(2) { 128 << 10 } else { 512 << 10 },
@@ -148,6 +151,11 @@ impl Plan {
     /// Whether a seed has the MQTT and STOMP workloads whatever its faults.
     pub(crate) fn includes_mqtt(seed: u64) -> bool {
         SimRng((!seed).rotate_left(8) ^ u64::from_be_bytes(*b"mqtt+stp")).one_in(5)
+    }
+
+    /// Like [`Self::includes_work_queues`], for the workload with default settings.
+    pub(crate) fn includes_defaults(seed: u64) -> bool {
+        SimRng((!seed).rotate_left(56) ^ u64::from_be_bytes(*b"defaults")).one_in(3)
     }
 
     /// Returns the time after which a quorum queue nacks a publish, in milliseconds.

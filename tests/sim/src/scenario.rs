@@ -4,7 +4,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use futures_util::future::{join_all, join4, join5};
+use futures_util::future::{join_all, join5};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
@@ -12,6 +12,7 @@ use crate::auto_ack::AutoAckFlow;
 use crate::client::amqp::Client;
 use crate::client::http;
 use crate::deduplication::DeduplicationFlow;
+use crate::defaults::DefaultsFlow;
 use crate::definitions::Definitions;
 use crate::delayed::DelayedFlow;
 use crate::entropy::{one_in, pick, sleep_up_to};
@@ -64,6 +65,7 @@ async fn run_workloads(operator: &Operator) {
     let stomp = Box::pin(StompFlow::declare(operator)).await;
     let work_queues = Box::pin(WorkQueueFlow::declare(operator)).await;
     let auto_ack = Box::pin(AutoAckFlow::declare(operator)).await;
+    let defaults = Box::pin(DefaultsFlow::declare(operator)).await;
 
     check_new_queues(operator).await;
     operator.wait_until_healthy().await;
@@ -86,11 +88,12 @@ async fn run_workloads(operator: &Operator) {
             join_all(shovel.iter().map(ShovelFlow::run)),
             join_all(deduplication.iter().map(DeduplicationFlow::run)),
             join_all(stream.iter().map(StreamFlow::run)),
-            join4(
+            join5(
                 join_all(mqtt.iter().map(MqttFlow::run)),
                 join_all(stomp.iter().map(StompFlow::run)),
                 join_all(work_queues.iter().map(WorkQueueFlow::run)),
                 join_all(auto_ack.iter().map(AutoAckFlow::run)),
+                join_all(defaults.iter().map(DefaultsFlow::run)),
             ),
         ),
     );
@@ -121,6 +124,9 @@ async fn run_workloads(operator: &Operator) {
         if let Some(work_queues) = &work_queues {
             work_queues.is_publishing.set(false);
         }
+        if let Some(defaults) = &defaults {
+            defaults.is_publishing.set(false);
+        }
         if let Some(stream) = &stream {
             stream.is_publishing.set(false);
             // Before the redundancy check, whose node failure would reconnect a stuck reader.
@@ -149,6 +155,9 @@ async fn run_workloads(operator: &Operator) {
         }
         if let Some(work_queues) = &work_queues {
             Box::pin(work_queues.check_outcome()).await;
+        }
+        if let Some(defaults) = &defaults {
+            Box::pin(defaults.check_outcome()).await;
         }
     };
     tokio::select! {

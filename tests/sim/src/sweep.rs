@@ -30,6 +30,9 @@ pub(crate) struct Options {
     /// Run only seeds that include the MQTT workload.
     #[arg(long, env = "SIM_MQTT")]
     mqtt: bool,
+    /// Run only seeds that include the workload with default settings.
+    #[arg(long, env = "SIM_DEFAULTS")]
+    defaults: bool,
     /// Compare the balances of queues with what clients see, instead of the other workloads.
     #[arg(long, env = "SIM_BALANCE", conflicts_with = "fault")]
     balance: bool,
@@ -51,12 +54,13 @@ pub(crate) fn run(options: &Options) -> ExitCode {
     let seeds = (options.first..).filter(|seed| is_selected(Fault::first_for_seed(*seed)));
     let seeds = seeds.filter(|seed| !options.work_queues || Plan::includes_work_queues(*seed));
     let seeds = seeds.filter(|seed| !options.mqtt || Plan::includes_mqtt(*seed));
+    let seeds = seeds.filter(|seed| !options.defaults || Plan::includes_defaults(*seed));
     let seeds = Mutex::new(seeds.zip(0..options.count).map(|(seed, _)| seed));
     let counts = Mutex::new(BTreeMap::<String, u64>::new());
     let has_failed = || counts.lock().contains_key("seeds failed");
     let next_seed = || seeds.lock().next().filter(|_| !(options.fail_fast && has_failed()));
-    let has_all_kinds =
-        options.count >= kinds && !(options.work_queues || options.mqtt || options.balance);
+    let has_all_kinds = options.count >= kinds
+        && !(options.work_queues || options.mqtt || options.defaults || options.balance);
     let is_expected = |fault| options.fault.map_or(has_all_kinds, |only| only == fault);
     let is_missed =
         |fault: Fault| is_expected(fault) && !counts.lock().contains_key(&format!("{fault:?}"));

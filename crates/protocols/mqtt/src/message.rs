@@ -179,7 +179,7 @@ impl<'a> Outgoing<'a> {
     pub(crate) fn new(message: &'a Message) -> Self {
         let properties = Properties::parse_unchecked(message.properties()).unwrap_or_default();
         let qos = match properties.header(QOS).and_then(|value| value.as_integer()) {
-            _ if !properties.is_persistent() => QoS::AtMostOnce,
+            _ if properties.is_transient() => QoS::AtMostOnce,
             Some(2) => QoS::ExactlyOnce,
             _ => QoS::AtLeastOnce,
         };

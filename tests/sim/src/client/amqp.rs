@@ -160,7 +160,7 @@ impl Client {
         properties: BasicProperties,
     ) -> Result<()> {
         let publish = method!(Basic, basic::Publish, exchange: exchange.into(), routing_key: key.into(), mandatory: true);
-        self.send_message(publish, &body, properties).await
+        self.send_message(publish, &body, properties.with_delivery_mode(2)).await
     }
 
     /// Like [`Self::publish`], but not mandatory.
@@ -170,9 +170,21 @@ impl Client {
         key: &str,
         body: Vec<u8>,
     ) -> Result<()> {
+        self.publish_plainly(exchange, key, body, BasicProperties::default().with_delivery_mode(2))
+            .await
+    }
+
+    /// Publishes a message that is not mandatory, with exactly these properties.
+    pub(crate) async fn publish_plainly(
+        &mut self,
+        exchange: &str,
+        key: &str,
+        body: Vec<u8>,
+        properties: BasicProperties,
+    ) -> Result<()> {
         let publish =
             method!(Basic, basic::Publish, exchange: exchange.into(), routing_key: key.into());
-        self.send_message(publish, &body, BasicProperties::default()).await
+        self.send_message(publish, &body, properties).await
     }
 
     async fn send_message(
@@ -181,7 +193,6 @@ impl Client {
         body: &[u8],
         properties: BasicProperties,
     ) -> Result<()> {
-        let properties = properties.with_delivery_mode(2);
         let header = AMQPContentHeader { class_id: 60, body_size: body.len() as u64, properties };
         let mut frames = vec![AMQPFrame::Method(1, publish), AMQPFrame::Header(1, header)];
         let chunks = body.chunks(FRAME_MAX as usize - FRAME_OVERHEAD);
