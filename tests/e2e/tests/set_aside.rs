@@ -155,7 +155,7 @@ fn a_full_store_leaves_a_dead_letter_in_its_queue_until_there_is_room() {
     for body in ["1", "2", "3", "4", "5"] {
         assert!(publish(&mut client, "missing", &Properties::default(), body));
     }
-    let kept = ["3 no_queue missing", "4 no_queue missing", "5 no_queue missing"];
+    let kept = ["5 no_queue missing"];
     await_stored(&api, &[&kept[..], &["first dead_letter_unroutable q"]].concat());
     assert_eq!(api.delete(&format!("{STORE}/contents")).status, 204);
     await_stored(&api, &["second dead_letter_unroutable q"]);

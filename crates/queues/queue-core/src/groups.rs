@@ -161,6 +161,9 @@ pub(crate) struct Groups {
     /// The [`Hold::Parked`] in `held`.
     #[serde(skip)]
     parked: BTreeMap<GroupId, Seq>,
+    /// The total body size of `messages`.
+    #[serde(skip)]
+    pub(crate) bytes: u64,
     #[serde(skip)]
     eligible: BTreeSet<(Rank, GroupId)>,
     #[serde(skip)]
@@ -180,6 +183,7 @@ impl Default for Groups {
             keyless_turn: 0,
             unsettled: 0,
             parked: BTreeMap::new(),
+            bytes: 0,
             eligible: BTreeSet::new(),
             timers: BTreeSet::new(),
         }
@@ -290,6 +294,7 @@ impl Groups {
     /// Adds a message that is newer than all others.
     pub(crate) fn push(&mut self, message: Message, id: GroupId) {
         self.messages.push(Keyed(message, id));
+        self.bytes += u64::from(message.bytes);
         if self.cursor.is_none() && self.has_room_for(id) {
             self.update(id, |group| group.insert(message.seq));
         } else {
@@ -301,6 +306,7 @@ impl Groups {
     /// the cursor may pass the message before it returns.
     pub(crate) fn remove(&mut self, seq: Seq, removal: Removal) -> Option<Message> {
         let Keyed(message, id) = self.messages.remove(seq)?;
+        self.bytes -= u64::from(message.bytes);
         if removal != Removal::Discard {
             self.held.insert(seq, (id, Hold::Unsettled));
             self.unsettled += 1;
@@ -359,6 +365,7 @@ impl Groups {
                 group.insert(message.seq);
             }
         });
+        self.bytes += id.map_or(0, |_| u64::from(message.bytes));
         id.inspect(|id| self.messages.put_back(Keyed(message, *id))).is_some()
     }
 
@@ -387,7 +394,7 @@ impl Groups {
 
     /// Removes the ready and the delayed messages.
     pub(crate) fn clear(&mut self) {
-        (self.messages, self.cursor) = (KeyedMessages::default(), None);
+        (self.messages, self.cursor, self.bytes) = (KeyedMessages::default(), None, 0);
         self.held.retain(|_, (_, hold)| *hold == Hold::Unsettled);
         self.parked.clear();
         self.update_all(|group| {
@@ -400,6 +407,7 @@ impl Groups {
     pub(crate) fn rebuild(&mut self, mut visit: impl FnMut(&Message)) {
         for Keyed(message, id) in self.messages.iter_from(Seq(0)) {
             visit(&message);
+            self.bytes += u64::from(message.bytes);
             if self.is_admitted(message.seq) {
                 self.table.entry(id).or_default().insert(message.seq);
             }

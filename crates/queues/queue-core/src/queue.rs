@@ -925,7 +925,7 @@ impl Queue {
 
     /// Whether `Effect::Expired` was emitted and the queue has not been used since.
     pub fn has_expired(&self) -> bool {
-        self.expired && !self.must_evacuate()
+        self.expired
     }
 
     /// An unreachable node may have consumers that the queue no longer knows. Their clients learn of

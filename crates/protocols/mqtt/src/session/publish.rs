@@ -1,6 +1,6 @@
 //! Messages from the client. `PUBACK` and `PUBREC` follow the confirm, in the order of the publishes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU16;
 
 use client_api::request::Error;
@@ -61,6 +61,8 @@ pub(super) struct Publishes {
     /// A random number for each unconfirmed publish with QoS 2. It is stored before the message is
     /// routed, so that the message has the same key if the client sends it again.
     pub(super) tokens: BTreeMap<NonZeroU16, u64>,
+    /// The IDs of the `tokens` that an earlier connection has issued.
+    inherited_tokens: BTreeSet<NonZeroU16>,
     aliases: BTreeMap<NonZeroU16, String>,
 }
 
@@ -88,6 +90,7 @@ impl Publishes {
 
     pub(super) fn inherit(&mut self, ids: Vec<NonZeroU16>) {
         self.received.extend(ids.into_iter().map(|id| (id, Received::Inherited)));
+        self.inherited_tokens = self.tokens.keys().copied().collect();
     }
 
     /// The state of the publish that one with this ID repeats.
@@ -97,7 +100,8 @@ impl Publishes {
     }
 
     fn needs_token(&self, (id, dup): (NonZeroU16, bool)) -> bool {
-        !self.tokens.contains_key(&id) && self.original(id, dup).is_none()
+        let is_outdated = !dup && self.inherited_tokens.contains(&id);
+        (is_outdated || !self.tokens.contains_key(&id)) && self.original(id, dup).is_none()
     }
 
     fn resolve_alias(&mut self, packet: &mut types::Publish) -> Result<(), Failure> {
@@ -146,6 +150,7 @@ impl Session {
                 let found = packet::peek_exactly_once(packet);
                 if let Some((id, _)) = found.filter(|it| self.publishes.needs_token(*it)) {
                     self.publishes.received.remove(&id);
+                    self.publishes.inherited_tokens.remove(&id);
                     self.publishes.tokens.insert(id, self.core.next_random());
                 }
             }

@@ -78,6 +78,14 @@ fn a_publish_that_is_repeated_before_its_confirm_arrives_once() {
 }
 
 #[test]
+fn a_client_that_has_lost_its_state_can_publish_the_same_message_again() {
+    let mut publisher = connect(5, PERSISTENT);
+    let first = send(&mut publisher, QOS_2, 1, "on");
+    let second = send(publisher.crash(), QOS_2, 1, "on");
+    assert_ne!(first.properties(), second.properties(), "the subscriber would skip it");
+}
+
+#[test]
 fn a_refused_publish_that_mqtt_3_repeats_arrives_once() {
     let (mut publisher, mut subscriber) = (connect(4, &[]), connect(5, PERSISTENT));
     receive(&mut subscriber, 1, &send(&mut publisher, QOS_2, 1, "x"));

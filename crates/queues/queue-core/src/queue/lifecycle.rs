@@ -133,10 +133,11 @@ impl Queue {
     pub(super) fn tick(&mut self, now: Timestamp, effects: &mut Vec<Effect>) {
         self.check_consumer_timeouts(now, effects);
         self.catch_up(now, effects);
-        if self.idle_deadline() > now {
+        let deadline = self.idle_deadline();
+        if deadline > now {
             return;
         }
-        if self.must_evacuate() {
+        if self.must_evacuate(deadline) {
             self.evacuate(effects);
         } else {
             self.expired = true;
@@ -146,7 +147,7 @@ impl Queue {
 
     fn idle_deadline(&self) -> Timestamp {
         match self.settings.expires {
-            Some(expires) if self.is_unused() && !self.has_expired() => self.last_used_at + expires,
+            Some(expires) if self.is_unused() && !self.expired => self.last_used_at + expires,
             _ => NEVER,
         }
     }

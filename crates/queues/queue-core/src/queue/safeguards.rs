@@ -4,6 +4,7 @@
 use model::id::Seq;
 use model::set_aside::REPLY_PRIORITY;
 use model::settings::{AtLimit, DeadLetterFallback};
+use model::time::Timestamp;
 
 use super::Queue;
 use crate::command::Reply;
@@ -32,10 +33,13 @@ impl Queue {
             }
     }
 
-    /// Whether the queue has messages that its expiry must not take with it.
-    pub(super) fn must_evacuate(&self) -> bool {
+    /// Whether the queue has messages that it must hand over before it expires at `deadline`. Later
+    /// ones have missed their session, which would never end if it waited for a pause in them.
+    pub(super) fn must_evacuate(&self, deadline: Timestamp) -> bool {
+        let is_in_time = |seq| self.arrived_at(seq).is_none_or(|at| at <= deadline);
         self.settings.safeguards.is_some_and(|it| it.is_expiry_imposed)
             && self.ready.len() + self.delayed.len() > 0
+            && self.oldest().is_some_and(is_in_time)
     }
 
     /// Turns messages into pending dead letters. The queue expires again once those are forwarded,
@@ -53,31 +57,32 @@ impl Queue {
 
     /// Evicts messages from a store until `incoming` fits. Returns the reply if it does not.
     ///
-    /// A message that `has_source` can wait there, so it evicts only replies, and leaves a quarter of
-    /// the store to those that cannot. They evict each other by priority. A reply is never refused,
-    /// because its publisher could do nothing about it.
+    /// Messages that have a source share three quarters of the limits, and are refused beyond them,
+    /// because they can wait there. The others evict each other from the last quarter, by priority. A
+    /// reply is never refused, because its publisher could do nothing about it.
     pub(super) fn make_room(
         &mut self,
         incoming: Message,
         has_source: bool,
         effects: &mut Vec<Effect>,
     ) -> Option<Reply> {
-        let is_reply = !has_source && incoming.priority == REPLY_PRIORITY;
-        let (quarters, evicts) =
-            if has_source || is_reply { (3, REPLY_PRIORITY) } else { (4, incoming.priority) };
-        let fits = |queue: &Self, len: u64, bytes: u64| {
+        let (len, bytes) = self.ready.groups().map_or((0, 0), |it| (it.len(), it.bytes));
+        let fits = |queue: &Self, len: u64, bytes: u64, quarters: u64| {
             let (len, bytes) = (len + 1, bytes + u64::from(incoming.bytes));
             !queue.is_over_limit((len * 4).div_ceil(quarters), (bytes * 4).div_ceil(quarters))
         };
-        while fits(self, 0, 0) {
-            let has_too_many = is_reply
-                && self
-                    .ready_by_priority()
-                    .any(|(priority, count)| priority == REPLY_PRIORITY && count >= MAX_REPLIES);
-            if !has_too_many && fits(self, self.ready.len(), self.ready.bytes()) {
+        if has_source {
+            return (!fits(self, len, bytes, 3)).then_some(Reply::Rejected);
+        }
+        let is_reply = incoming.priority == REPLY_PRIORITY;
+        while fits(self, 0, 0, 1) {
+            let is_full = |(priority, count)| priority == REPLY_PRIORITY && count >= MAX_REPLIES;
+            if fits(self, self.ready.len() - len, self.ready.bytes() - bytes, 1)
+                && !(is_reply && self.ready_by_priority().any(is_full))
+            {
                 return None;
             }
-            let Some(evicted) = self.ready.evict(evicts) else { break };
+            let Some(evicted) = self.ready.evict(incoming.priority) else { break };
             self.discard(evicted, DeadLetterReason::MaxLen, effects);
         }
         if !is_reply {

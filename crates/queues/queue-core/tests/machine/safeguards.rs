@@ -100,14 +100,11 @@ fn a_queue_that_expires_by_a_default_hands_over_its_messages_first() {
         let settings = Settings { expires: Some(Millis(100)), ..settings };
         let safeguards = Safeguards { is_expiry_imposed: true, ..Safeguards::default() };
         let mut fixture = Fixture::new(guarded(settings, safeguards));
-        for seq in [1, 2] {
-            fixture.publish();
-            assert!(!fixture.queue.has_expired(), "a late message cancels the deletion");
-            assert_eq!(fixture.advance(100), [dead_lettered(seq, DeadLetterReason::Expired)]);
-            fixture.apply(Command::AckDeadLetter { seq: Seq(seq) });
-            assert_eq!(fixture.advance(0), [Effect::Expired]);
-            assert!(fixture.queue.has_expired());
-        }
+        fixture.publish();
+        assert_eq!(fixture.advance(2_000), [dead_lettered(1, DeadLetterReason::Expired)]);
+        fixture.publish();
+        fixture.apply(Command::AckDeadLetter { seq: Seq(1) });
+        assert_eq!(fixture.advance(0), [Effect::Expired], "later messages do not keep it alive");
     }
 }
 
@@ -176,18 +173,29 @@ fn a_full_store_evicts_only_messages_without_a_source() {
 }
 
 #[test]
-fn replies_never_take_the_room_of_other_messages() {
-    let mut small = store(8);
-    for _ in 0..20 {
-        small.enqueue(None, 10, REPLY, None);
+fn messages_without_a_source_never_take_the_room_of_the_others() {
+    for priority in [REPLY, NO_QUEUE, SESSION] {
+        let mut fixture = store(8);
+        for _ in 0..20 {
+            fixture.enqueue(None, 100, priority, None);
+        }
+        for (key, reply) in [1, 1, 2, 2, 3]
+            .map(|key| (key, Reply::Enqueued))
+            .into_iter()
+            .chain([(3, Reply::Rejected)])
+        {
+            fixture.enqueue(Some(key), 120, None, None);
+            assert_eq!(fixture.reply, reply);
+        }
+        assert_eq!(fixture.queue.ready_bytes(), 800);
     }
-    for key in [1, 1, 2, 2, 3, 3] {
-        small.publish_keys(&[key]);
-        assert_eq!(small.reply, Reply::Enqueued);
-    }
-    let mut large = store(1_000_000);
+}
+
+#[test]
+fn only_the_last_replies_are_kept() {
+    let mut fixture = store(1_000_000);
     for _ in 0..3_000 {
-        large.enqueue(None, 10, REPLY, None);
+        fixture.enqueue(None, 10, REPLY, None);
     }
-    assert_eq!(large.counts(), (1_000, 0));
+    assert_eq!(fixture.counts(), (1_000, 0));
 }

@@ -48,7 +48,10 @@ pub(in crate::shovel) async fn run_source(
         Origin::Exchange { name, binding_key, .. } => {
             let queue = exchange_queue.as_ref();
             let mut bound = bind_queue(&mut connection, queue, name, binding_key).await;
-            if let (Err(Error { code: code::ACCESS_REFUSED, .. }), Some(queue)) = (&bound, queue) {
+            // A queue that exists keeps the backlog until the permission returns.
+            if let (Err(Error { code: code::ACCESS_REFUSED, .. }), Some(queue)) = (&bound, queue)
+                && cx.gateway.router.state().queue(&uri.vhost, &queue.name).is_none()
+            {
                 bound = bind_queue(&mut connection, None, name, binding_key).await;
                 bound = bound.inspect(|_| warn_refused(&queue.name));
             }
