@@ -63,6 +63,39 @@ fn messages_move_between_nodes() {
     selected_and_cancelled_moves_leave_other_messages_untouched(&cluster);
     concurrent_moves_between_all_queue_types_duplicate_nothing(&cluster);
     message_of_the_maximum_size_is_browsed_and_moved(&cluster);
+    full_target_keeps_its_messages_whatever_its_overflow_mode(&cluster);
+}
+
+fn full_target_keeps_its_messages_whatever_its_overflow_mode(cluster: &Cluster) {
+    declare(cluster, 0, "overflowed", &table! {});
+    // The move runs on node 0.
+    for (node, kind, overflow) in [
+        (0, "classic", "drop-head"),
+        (1, "classic", "drop-head"),
+        (1, "classic", "reject-publish-dlx"),
+        (1, "quorum", "drop-head"),
+    ] {
+        let target = format!("{node}-{kind}-{overflow}");
+        let source = format!("to-{target}");
+        let arguments = table! {
+            "x-queue-type" => kind, "x-max-length" => 3, "x-overflow" => overflow,
+            "x-dead-letter-exchange" => "", "x-dead-letter-routing-key" => "overflowed",
+        };
+        declare(cluster, node, &target, &arguments);
+        declare(cluster, 0, &source, &table! {});
+        fill(cluster, "", &target, 2);
+        fill(cluster, "", &source, 4);
+        let path = start(cluster, 0, &json!({ "source": source, "destination": target }));
+        until_equal("the move waits", &json!(format!("target queue '{target}' is full")), || {
+            cluster.api(0).get_json(&path)["waiting"].clone()
+        });
+        assert_eq!(cluster.api(0).delete(&path).status, 200);
+        assert_eq!(await_end(cluster, 0, &path, "cancelled")["moved"], 1, "{target}");
+        let mut client = cluster.channel(0);
+        assert_eq!(numbers(&client.drain_queue(1, &target).unwrap()), [0, 1, 0], "{target}");
+        assert_eq!(numbers(&client.drain_queue(1, &source).unwrap()), [1, 2, 3], "{target}");
+        assert_eq!(ready(&mut client, "overflowed"), 0, "{target}");
+    }
 }
 
 fn concurrent_moves_between_all_queue_types_duplicate_nothing(cluster: &Cluster) {

@@ -144,11 +144,7 @@ impl ClassicQueue {
             group: None,
             restored: enqueue.restored,
         };
-        let command = if enqueue.is_expendable {
-            CoreCommand::EnqueueExpendable(entry)
-        } else {
-            CoreCommand::Enqueue(entry)
-        };
+        let command = enqueue.admission.command(entry);
         let reply = self.state_machine.apply(cx.now, command, &mut cx.effects);
         let accepted = reply != CoreReply::Rejected;
         self.stats.counters.refused += u64::from(!accepted);

@@ -15,6 +15,7 @@ use queue_shard::body_cache::CachedBody;
 use queue_shard::command::{Content, Enqueue};
 use queue_shard::context::ShardContext;
 use queue_shard::forwarder::Cause;
+use queue_shard::rpc::command::Admission;
 use queue_shard::spec::QueueSpec;
 
 use super::ClassicQueue;
@@ -314,7 +315,7 @@ impl ClassicQueue {
             return false;
         }
         let mut meta = self.state_machine.initial_meta(cx.now, entry);
-        if !accepted || enqueue.is_expendable {
+        if !accepted || enqueue.admission == Admission::Expendable {
             // Otherwise it would be loaded with the page that surrounds it.
             meta.dead_letter_reason = self.state_machine.dead_letter_reason(seq);
         }

@@ -273,7 +273,8 @@ impl ClassicQueues {
     ) -> Option<Published> {
         let PublishedMessage { persistent, priority, mut ttl, mut restored, .. } = publish;
         let classic = self.mark_dirty(cx, queue)?;
-        if is_repeat {
+        // A restored message would make room for itself.
+        if is_repeat && publish.admission != Admission::MovedIfRoom {
             // Consumers may have seen it, so it gets the `redelivered` flag.
             if restored.is_none() {
                 ttl = classic.state_machine.settings().effective_ttl(ttl);
@@ -288,7 +289,7 @@ impl ClassicQueues {
             priority,
             ttl,
             restored,
-            is_expendable: publish.admission == Admission::Expendable,
+            admission: publish.admission,
             confirm_target: ConfirmTarget::None,
         };
         Some(classic.publish(cx, &enqueue, publish.is_forwarded))

@@ -25,7 +25,7 @@ use queue_shard::context::ShardContext;
 use queue_shard::credit::BaseCredit;
 use queue_shard::event_sink::EventSink;
 use queue_shard::queue_type::{Publisher, QueueType};
-use queue_shard::rpc::command::{AckMode, ConsumerSpec, QueueCommand, SeqRange};
+use queue_shard::rpc::command::{AckMode, Admission, ConsumerSpec, QueueCommand, SeqRange};
 use queue_shard::rpc::queues::RpcQueues;
 use queue_shard::rpc::reply_to::ReplyTo;
 use queue_shard::rpc::response::{QueueResponse, Reply};
@@ -201,7 +201,7 @@ impl Fixture {
             priority: None,
             ttl: None,
             restored: None,
-            is_expendable: false,
+            admission: Admission::Normal,
             confirm_target,
         };
         let publisher = Publisher { connection: Some(&connection), is_charged: false };

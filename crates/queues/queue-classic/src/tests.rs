@@ -28,7 +28,7 @@ use queue_shard::context::{ShardConfig, ShardContext};
 use queue_shard::inbox::Inbox;
 use queue_shard::read_retry::MAX_READ_ATTEMPTS;
 use queue_shard::router::Router;
-use queue_shard::rpc::command::QueueCommand;
+use queue_shard::rpc::command::{Admission, QueueCommand};
 use queue_shard::rpc::reply_to::ReplyTo;
 use queue_shard::rpc::response::{QueueResponse, Reply};
 use queue_shard::rpc::transport::QueueTransport;
@@ -202,7 +202,7 @@ fn publish(queue: &mut ClassicQueue, cx: &mut ShardContext, count: u64) {
             priority: None,
             ttl: None,
             restored: None,
-            is_expendable: false,
+            admission: Admission::Normal,
             confirm_target: ConfirmTarget::None,
         };
         assert_eq!(
@@ -228,7 +228,7 @@ fn transient_backlogs_leave_memory_for_other_queues() {
             priority: None,
             ttl: None,
             restored: None,
-            is_expendable: false,
+            admission: Admission::Normal,
             confirm_target: ConfirmTarget::None,
         };
         let others = cx.usage.memory_only;
@@ -252,7 +252,7 @@ fn transient_messages_of_a_moving_queue_are_stored_and_recovered() {
         priority: None,
         ttl: None,
         restored: None,
-        is_expendable: false,
+        admission: Admission::Normal,
         confirm_target: ConfirmTarget::None,
     };
     assert!(!queue.publish(&mut cx, &enqueue, false).needs_sync);

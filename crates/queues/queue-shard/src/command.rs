@@ -22,7 +22,7 @@ use crate::connection_handle::{ConnectionHandle, FanoutConfirm};
 use crate::credit::BaseCredit;
 use crate::forwarder::{ForwardReceipt, ForwardResult};
 use crate::groups::GroupsRequest;
-use crate::rpc::command::{ConsumerSpec, QueueCommand};
+use crate::rpc::command::{Admission, ConsumerSpec, QueueCommand};
 use crate::rpc::reply_to::ReplyTo;
 use crate::rpc::response::QueueResponse;
 use crate::spec::QueueSpec;
@@ -177,8 +177,7 @@ pub struct Enqueue {
     pub ttl: Option<Millis>,
     /// Set for a message from a backup.
     pub restored: Option<RestoredState>,
-    /// Whether a queue with a backlog drops the message, which an MQTT session gets with QoS 0.
-    pub is_expendable: bool,
+    pub admission: Admission,
     pub confirm_target: ConfirmTarget,
 }
 

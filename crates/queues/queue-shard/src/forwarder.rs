@@ -51,6 +51,7 @@ use crate::context::ShardContext;
 use crate::discards::DiscardReason;
 use crate::inbox::Inbox;
 use crate::memory::PoolKind;
+use crate::rpc::command::Admission;
 use crate::settings::TypeSettings;
 use crate::spec::QueueSpec;
 use crate::view::MessageTotals;
@@ -843,7 +844,7 @@ fn publish(
         priority: routed.options.priority,
         ttl: routed.options.ttl,
         restored: None,
-        is_expendable: false,
+        admission: Admission::Normal,
         confirm_target: ConfirmTarget::Forwarder(Box::new(receipt)),
     };
     cx.shards.post(target, Batch::single(Command::Publish(enqueue)));

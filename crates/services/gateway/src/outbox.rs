@@ -14,7 +14,7 @@ use model::message::Message;
 use queue_shard::command::{Batch, Command, ConfirmTarget, Content, Enqueue, QueueOp};
 use queue_shard::connection_handle::ConnectionHandle;
 use queue_shard::router::DeliveryOptions;
-use queue_shard::rpc::command::QueueCommand;
+use queue_shard::rpc::command::{Admission, QueueCommand};
 
 use crate::context::GatewayContext;
 use crate::pacing::PacedCommands;
@@ -118,7 +118,10 @@ impl Outbox {
             priority: options.priority,
             ttl: options.ttl,
             restored: None,
-            is_expendable: target.mqtt_qos.is_some_and(|qos| qos == 0 || !options.persistent),
+            admission: match target.mqtt_qos {
+                Some(qos) if qos == 0 || !options.persistent => Admission::Expendable,
+                _ => Admission::Normal,
+            },
             confirm_target,
         };
         if let ([target], ConfirmTarget::Confirm { .. } | ConfirmTarget::None) =

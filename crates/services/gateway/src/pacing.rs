@@ -71,6 +71,7 @@ impl PacedCommands {
 mod tests {
     use model::message::Message;
     use queue_shard::command::{ConfirmTarget, Content, Enqueue, QueueOp};
+    use queue_shard::rpc::command::Admission;
 
     use super::*;
 
@@ -82,7 +83,7 @@ mod tests {
             priority: None,
             ttl: None,
             restored: None,
-            is_expendable: false,
+            admission: Admission::Normal,
             confirm_target: ConfirmTarget::None,
         };
         paced.push(queue, Command::Publish(enqueue));

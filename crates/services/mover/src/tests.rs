@@ -13,7 +13,7 @@ use model::flow::FlowReason;
 use model::id::{NodeId, Seq};
 use model::message::Message;
 use queue_shard::command::{ConfirmTarget, Enqueue, MoveCommand, MoveStep, QueueCounts, QueueOp};
-use queue_shard::rpc::command::QueueCommand;
+use queue_shard::rpc::command::{Admission, QueueCommand};
 use queue_shard::rpc::response::Reply;
 use runtime::memory::MemoryBudget;
 use tokio::time::sleep;
@@ -50,7 +50,7 @@ impl Queues {
         let ConfirmTarget::Forwarder(receipt) = enqueue.confirm_target else {
             panic!("no receipt")
         };
-        assert!(enqueue.persistent);
+        assert!(enqueue.persistent && enqueue.admission == Admission::MovedIfRoom);
         assert_eq!(enqueue.content.message().routing_key(), self.routing_key);
         if self.lost_publishes.pop_front() != Some(true) {
             let fits = self.capacity.is_none_or(|capacity| self.target.len() < capacity);
@@ -332,7 +332,7 @@ async fn stopped_move_puts_back_what_the_target_has_not_confirmed() {
 
 /// The target discards what it refuses, like a queue whose node has not applied a new policy yet.
 #[tokio::test(start_paused = true)]
-async fn refusal_by_a_dead_lettering_target_is_neither_a_confirm_nor_retried() {
+async fn full_target_is_asked_to_refuse_whatever_its_overflow_mode() {
     let mut arguments = FieldTable::default();
     for (key, value) in [("x-overflow", "reject-publish-dlx"), ("x-dead-letter-exchange", "dlx")] {
         arguments.insert(key.into(), AMQPValue::LongString(value.into()));
@@ -340,7 +340,7 @@ async fn refusal_by_a_dead_lettering_target_is_neither_a_confirm_nor_retried() {
     let fixture = Fixture::with_arguments(3, &arguments);
     fixture.queues.lock().capacity = Some(1);
     let status = fixture.run(request()).await;
-    assert_eq!((status.state, status.moved, status.possible_duplicates), (MoveState::Failed, 1, 2));
+    assert_eq!((status.state, status.moved, status.possible_duplicates), (MoveState::Failed, 1, 0));
     assert_eq!(fixture.contents(), (vec![2, 3], vec![1]));
 }
 

@@ -14,13 +14,12 @@ use metadata::state::State;
 use model::cursor::{Cursor, SeqRange};
 use model::id::{ConnectionId, QueueId, Seq};
 use model::message::Message;
-use model::settings::Overflow;
 use queue_core::command::Detach;
 use queue_shard::command::{Command, ConfirmTarget, Content, Enqueue, MoveCommand, MoveStep};
 use queue_shard::dead_letter::replay;
 use queue_shard::forwarder::ForwardReceipt;
 use queue_shard::router::Router;
-use queue_shard::rpc::command::QueueCommand;
+use queue_shard::rpc::command::{Admission, QueueCommand};
 use queue_shard::rpc::reply_to::ReplyTo;
 use queue_shard::rpc::response::Reply;
 use runtime::memory::Reservation;
@@ -181,15 +180,6 @@ impl Plan {
 fn check_exists(state: &State, queue: &Queue, role: &str) -> Result<(), Stop> {
     let deleted = || Stop::Failed(format!("{role} queue '{}' was deleted", queue.name));
     state.queue_by_id(queue.id).map(drop).ok_or_else(deleted)
-}
-
-/// Whether a queue dead-letters the messages that it refuses, so that every retry would add a copy.
-/// Such a queue reports a refusal only if its node has applied a different policy.
-fn dead_letters_refusals(state: &State, queue: &Queue) -> bool {
-    let settings = state.effective_queue(queue);
-    queue.kind == QueueKind::Classic
-        && settings.overflow == Overflow::RejectPublishDlx
-        && settings.dead_letter_exchange.is_some()
 }
 
 /// The exchange, routing key, properties and body of a message in `page`.
@@ -390,20 +380,11 @@ impl<H: MoveHost> Transfer<H> {
             let count = window.len();
             window.backlog_mut().retain(|copy| state.queue_by_id(copy.target.id).is_some());
             let queue_deleted = (count - window.len()) as u64;
-            let (mut confirmed, mut stall, mut stop) = (Vec::new(), None, None);
+            let (mut confirmed, mut stall) = (Vec::new(), None);
             // Cancellation does not interrupt this: a message whose confirm is ignored would be
             // duplicated.
             for (number, target, receipt) in self.enqueue(&mut window) {
                 let (problem, timeout) = match receipt.await {
-                    Ok(false) if dead_letters_refusals(&state, &target) => {
-                        self.count_possible_duplicates(1);
-                        stop = Some(Stop::Failed(format!(
-                            "target queue '{}' is full and may have dead-lettered copies of the \
-                             messages that it refused; make room and start the move again",
-                            target.name
-                        )));
-                        continue;
-                    }
                     Ok(false) => ("is full", FULL_TIMEOUT),
                     Err(_) => {
                         self.count_possible_duplicates(1);
@@ -427,9 +408,6 @@ impl<H: MoveHost> Transfer<H> {
                 self.count_possible_duplicates(confirmed.len() - removed.as_ref().unwrap_or(&0));
                 removed?;
                 backoff = Backoff::new();
-            }
-            if let Some(stop) = stop {
-                return Err(stop);
             }
             if let Some(stall) = stall {
                 self.pause(&mut backoff, stall).await?;
@@ -458,7 +436,7 @@ impl<H: MoveHost> Transfer<H> {
                 priority: options.priority,
                 ttl: options.ttl,
                 restored: None,
-                is_expendable: false,
+                admission: Admission::MovedIfRoom,
                 confirm_target: ConfirmTarget::Forwarder(Box::new(receipt)),
             }));
         }

@@ -24,7 +24,7 @@ use queue_shard::browse::{BrowseBatch, BrowseEntry, BrowseRequest};
 use queue_shard::command::{Batch, Command, ConfirmTarget, Content, Enqueue, QueueOp};
 use queue_shard::connection_handle::{FanoutConfirm, OnComplete};
 use queue_shard::router::Router;
-use queue_shard::rpc::command::QueueCommand;
+use queue_shard::rpc::command::{Admission, QueueCommand};
 use queue_shard::rpc::response::Reply;
 use queue_shard::spec::journal_owner;
 use queue_shard::unacknowledged::UnacknowledgedRequest;
@@ -282,7 +282,7 @@ pub(super) async fn restore(
             priority: Router::delivery_options(&message).priority,
             ttl,
             restored: Some(RestoredState { delivered, delivery_count, dead_letter_reason }),
-            is_expendable: false,
+            admission: Admission::Normal,
             content: Content::Owned(message.detach()),
             confirm_target: ConfirmTarget::Fanout(Arc::clone(&confirm)),
         })

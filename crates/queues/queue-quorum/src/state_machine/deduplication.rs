@@ -35,7 +35,7 @@ impl PublishKey {
         let headers = publish.message.headers()?;
         let key = table::get(headers, &settings.header)?.as_key().filter(|key| !key.is_empty())?;
         // `x-death` also covers dead letters that a client publishes back.
-        let is_exempt = publish.admission == Admission::Moved
+        let is_exempt = matches!(publish.admission, Admission::Moved | Admission::MovedIfRoom)
             || publish.restored.is_some()
             || table::get(headers, "x-death").is_some();
         Some(Self { key: MessageKey::new(&key), is_exempt })

@@ -22,7 +22,7 @@ use queue_shard::dead_letter::set_aside::Label;
 use queue_shard::forwarder::{Backlog, Cause};
 use queue_shard::group_key::{group_id, group_key};
 use queue_shard::rpc::command::{
-    AckMode, Admission, ConsumerSpec, LEADER_SENDER, PublishedMessage, QueueCommand, SeqRange,
+    AckMode, ConsumerSpec, LEADER_SENDER, PublishedMessage, QueueCommand, SeqRange,
 };
 use queue_shard::rpc::response::Reply;
 use queue_shard::settings::TypeSettings;
@@ -235,11 +235,7 @@ impl MessageStore for QueueStore {
     }
 
     fn publish(&mut self, cx: &mut Context<'_>, seq: Seq, publish: PublishedMessage) -> Published {
-        let message = new_message(&self.queue, seq, &publish);
-        let enqueue = match publish.admission {
-            Admission::Expendable => Command::EnqueueExpendable(message),
-            Admission::Normal | Admission::Moved => Command::Enqueue(message),
-        };
+        let enqueue = publish.admission.command(new_message(&self.queue, seq, &publish));
         let result = if self.queue.apply(cx.now, enqueue, &mut self.effects) == CoreReply::Rejected
         {
             Published::Refused

@@ -25,7 +25,9 @@ use model::sequencing::NodeBoot;
 use model::stream::OffsetCommand;
 use model::time::{Millis, Timestamp};
 use model::{DecodeError, codec};
-use queue_core::command::{Detach, RestoredState, Subscription};
+use queue_core::command::{
+    Command as CoreCommand, Detach, NewMessage, RestoredState, Subscription,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::command::{DeleteConditions, MoveCommand, Settlement};
@@ -206,8 +208,22 @@ pub enum Admission {
     Normal,
     /// Forwarded or shovelled from another queue. It is never dropped as a duplicate.
     Moved,
-    /// See [`Enqueue::is_expendable`](crate::command::Enqueue::is_expendable).
+    /// A queue with a backlog drops the message, which an MQTT session gets with QoS 0.
     Expendable,
+    /// Like `Moved`, but a full queue refuses the message whatever its overflow mode. Sent from
+    /// cluster version 2 on.
+    MovedIfRoom,
+}
+
+impl Admission {
+    /// The command that adds `message` to a classic or quorum queue.
+    pub fn command(self, message: NewMessage) -> CoreCommand {
+        match self {
+            Self::Normal | Self::Moved => CoreCommand::Enqueue(message),
+            Self::Expendable => CoreCommand::EnqueueExpendable(message),
+            Self::MovedIfRoom => CoreCommand::EnqueueIfRoom(message),
+        }
+    }
 }
 
 /// A subscription. Every replica stores it, so that any of them can take over as leader.

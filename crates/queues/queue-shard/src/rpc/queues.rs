@@ -7,6 +7,7 @@ use std::sync::Arc;
 use journal::op::Lsn;
 use model::id::{NodeId, QueueId, Seq};
 use model::time::Timestamp;
+use model::version::V2;
 
 use crate::command::{self, Enqueue, InternalEvent, QueueOp, ShardEvent};
 use crate::context::ShardContext;
@@ -114,8 +115,11 @@ impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
         }
         let is_forwarded = enqueue.is_forwarded();
         let is_shovel = publisher.connection.is_some_and(|client| client.is_shovel());
-        let source = if is_forwarded || is_shovel { Admission::Moved } else { Admission::Normal };
-        let admission = if enqueue.is_expendable { Admission::Expendable } else { source };
+        let admission = match enqueue.admission {
+            Admission::Normal if is_forwarded || is_shovel => Admission::Moved,
+            Admission::MovedIfRoom if cx.cluster.cluster_version() < V2 => Admission::Moved,
+            admission => admission,
+        };
         let Enqueue {
             content, persistent, priority, ttl, restored, confirm_target: confirm, ..
         } = enqueue;

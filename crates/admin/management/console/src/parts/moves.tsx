@@ -116,8 +116,8 @@ function MoveDialog({ queue, ids, token, replay = false, onStart }: StartProps) 
       )}
       <Notice tone="idle">
         A message is removed only after its target has confirmed it, so a failure can duplicate
-        messages but not lose them. A target that reaches its length limit may drop its oldest
-        messages.
+        messages but not lose them. If a target stays full, the move fails and the remaining
+        messages stay in the source.
       </Notice>
     </FormDialog>
   );

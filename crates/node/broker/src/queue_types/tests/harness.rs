@@ -42,7 +42,7 @@ use queue_shard::credit::BaseCredit;
 use queue_shard::event_sink::EventSink;
 use queue_shard::router::Router;
 use queue_shard::rpc::client::Leader;
-use queue_shard::rpc::command::{AckMode, ConsumerSpec, QueueCommand, to_ranges};
+use queue_shard::rpc::command::{AckMode, Admission, ConsumerSpec, QueueCommand, to_ranges};
 use queue_shard::rpc::reply_to::ReplyTo;
 use queue_shard::rpc::response::{QueueResponse, Reply};
 use queue_shard::rpc::transport::QueueTransport;
@@ -834,7 +834,7 @@ impl TestClient {
             priority: None,
             ttl: None,
             restored: None,
-            is_expendable: false,
+            admission: Admission::Normal,
             confirm_target: ConfirmTarget::Confirm { channel: 1, number, requires_queue: false },
         };
         let size = enqueue.in_flight_bytes();

@@ -124,10 +124,14 @@ fn returning_messages_are_not_duplicates() {
         keyed("a"),
         publish_with_headers(&[("id", "a"), ("x-death", "")]),
         QueueCommand::Publish(PublishedMessage { admission: Admission::Moved, ..original.clone() }),
+        QueueCommand::Publish(PublishedMessage {
+            admission: Admission::MovedIfRoom,
+            ..original.clone()
+        }),
         QueueCommand::Publish(PublishedMessage { restored, ..original }),
     ];
     fixture.apply_next(A, &commands);
-    assert_eq!(fixture.machine.queue().unwrap().ready_count(), 4);
+    assert_eq!(fixture.machine.queue().unwrap().ready_count(), 5);
 }
 
 #[test]

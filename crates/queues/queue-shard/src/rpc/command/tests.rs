@@ -279,6 +279,15 @@ fn commands_match_golden() {
         let step = MoveStep::Parked(it);
         C::Move(MoveCommand { connection: ConnectionId(2), step, seqs: vec![Seq(9)] })
     }));
+    commands.push(C::Publish(PublishedMessage {
+        persistent: true,
+        priority: None,
+        ttl: None,
+        restored: None,
+        is_forwarded: true,
+        admission: Admission::MovedIfRoom,
+        message: golden::sample_message(),
+    }));
     // `Invalid` has no encoding of its own.
     golden::assert_covers! { commands;
         C::Publish(..), C::Settle { .. }, C::Sent { .. }, C::Limit { .. }, C::Grant { .. },
