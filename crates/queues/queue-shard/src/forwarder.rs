@@ -406,11 +406,12 @@ impl Forwarder {
         lane.on_result(cx.now, seq, retry);
         lane.is_refused = retry && refusal.is_some();
         if retry {
-            // A message that can never fit must not block the smaller ones behind it.
+            // A message that can never fit must not block the smaller ones behind it. A store gives it
+            // only a share of its limit.
             if let Some(limit) = refusal.and_then(|target| target.max_bytes)
                 && let Some(bytes) =
                     lane.backlog.front().and_then(|first| source.backlog.letter_bytes(first.seq))
-                && u64::from(bytes) > limit
+                && u64::from(bytes) > if letter.set_aside.is_some() { limit / 4 } else { limit }
             {
                 lane.backlog.rotate_left(1);
             }
@@ -640,6 +641,10 @@ impl Forwarder {
         routed: Option<&RoutedLetter>,
         obsolete: Option<QueueId>,
     ) {
+        if let Some((routed, reason)) = routed.and_then(|it| Some((it, it.waiver()?))) {
+            self.record_drop(cx, source, reason, Some(routed.content.message()));
+            return self.finish(letter.seq);
+        }
         let mut fanout = self.fanouts.remove(&letter.seq).unwrap_or_default();
         if let Some(index) = fanout.targets.iter().position(|target| Some(*target) == obsolete) {
             fanout.targets.remove(index);

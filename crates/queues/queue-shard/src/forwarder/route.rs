@@ -8,6 +8,8 @@ use metadata::routes::VhostRoutes;
 use metadata::routes::targets::RouteSet;
 use model::id::QueueId;
 use model::message::Message;
+use model::set_aside::Reason;
+use queue_core::effect::DeadLetterReason;
 
 use super::{Cause, ForwardMode, PendingLetter, SourceQueue};
 use crate::command::{Content, Enqueue};
@@ -117,6 +119,23 @@ impl RoutedLetter {
                 pauses_copies || self.targets.iter().any(has_alarm)
             }
         }
+    }
+
+    /// The reason to drop a letter instead of setting it aside: it says that it is transient, and has
+    /// met a TTL or length limit. Keeping it would turn a bounded buffer into replicated writes.
+    pub(super) fn waiver(&self) -> Option<DiscardReason> {
+        use DeadLetterReason::{Expired, MaxLen};
+        let reason = match self.letter.set_aside? {
+            Reason::DeadLetterUnroutable | Reason::PolicySkipped => {
+                DiscardReason::DeadLetterUnroutable
+            }
+            Reason::DeadLetterCycle => DiscardReason::DeadLetterCycle,
+            Reason::DeadLetterRefused => DiscardReason::DeadLetterRefused,
+            _ => return None,
+        };
+        let is_waived = matches!(self.letter.cause, Cause::DeadLetter(Expired | MaxLen))
+            && !Router::delivery_options(self.content.message()).persistent;
+        is_waived.then_some(reason)
     }
 
     /// The memory that one copy occupies on its way to a target.

@@ -114,8 +114,15 @@ impl Fixture {
     }
 
     fn expire_with_headers(&mut self, count: u64, bytes: u32, headers: &[u8]) {
-        let properties = Properties { headers: Some(headers), ..Properties::default() }.encode();
-        let message = Message::from_parts("", "a", &properties, &vec![0; bytes as usize]);
+        self.expire_with(
+            count,
+            bytes,
+            &Properties { headers: Some(headers), ..Properties::default() },
+        );
+    }
+
+    fn expire_with(&mut self, count: u64, bytes: u32, properties: &Properties<'_>) {
+        let message = Message::from_parts("", "a", &properties.encode(), &vec![0; bytes as usize]);
         for _ in 0..count {
             self.last_seq = self.last_seq.next();
             let enqueue = CoreEnqueue {

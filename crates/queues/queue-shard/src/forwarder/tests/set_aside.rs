@@ -117,3 +117,15 @@ fn an_explicit_at_most_once_strategy_still_drops() {
     assert!(fixture.serve(store, Some(true)).is_empty());
     assert_eq!(fixture.discarded(DiscardReason::DeadLetterUnroutable), 1);
 }
+
+#[test]
+fn a_transient_message_that_has_expired_is_not_set_aside() {
+    let mut fixture = Fixture::guarded(Safeguards::default());
+    let store = fixture.declare_store();
+    for delivery_mode in [Some(1), Some(2), None] {
+        fixture.expire_with(1, 1, &Properties { delivery_mode, ..Properties::default() });
+    }
+    assert_eq!(fixture.serve(store, Some(true)), [2, 3]);
+    assert_eq!(fixture.discarded(DiscardReason::DeadLetterUnroutable), 1);
+    assert_eq!(fixture.queue.dead_letter_count(), 0);
+}
