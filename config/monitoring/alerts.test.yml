@@ -704,6 +704,40 @@ tests:
               summary: "Node a discarded damaged messages that had no intact replica"
               runbook: docs/monitoring.md#journal-damage
 
+  - name: LeveretMessagesSetAside
+    interval: 1m
+    input_series:
+      - series: leveret_set_aside_messages{job="leveret", instance="a", vhost="shop"}
+        values: 0x5 1x5 0x5
+    alert_rule_test:
+      - eval_time: 7m
+        alertname: LeveretMessagesSetAside
+        exp_alerts:
+          - exp_labels: {severity: warning, job: leveret, vhost: shop}
+            exp_annotations:
+              summary: "Messages were set aside in vhost shop of leveret"
+              runbook: docs/monitoring.md#discarded-messages
+      - eval_time: 14m
+        alertname: LeveretMessagesSetAside
+        exp_alerts: []
+
+  - name: LeveretSetAsideStoreFull
+    interval: 1m
+    input_series:
+      - series: leveret_set_aside_nearly_full{job="leveret", instance="a", vhost="shop"}
+        values: 0x5 1x5 0x5
+    alert_rule_test:
+      - eval_time: 7m
+        alertname: LeveretSetAsideStoreFull
+        exp_alerts:
+          - exp_labels: {severity: warning, job: leveret, vhost: shop}
+            exp_annotations:
+              summary: "Little or no room to set messages aside in vhost shop of leveret"
+              runbook: docs/monitoring.md#discarded-messages
+      - eval_time: 14m
+        alertname: LeveretSetAsideStoreFull
+        exp_alerts: []
+
   - name: LeveretDeliveryLimitDiscards
     interval: 1m
     input_series:

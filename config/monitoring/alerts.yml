@@ -313,6 +313,22 @@ groups:
           summary: "Node {{ $labels.instance }} discarded damaged messages that had no intact replica"
           runbook: docs/monitoring.md#journal-damage
 
+      - alert: LeveretMessagesSetAside
+        expr: max by (namespace, job, vhost) (leveret_set_aside_messages) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Messages were set aside in vhost {{ $labels.vhost }} of {{ $labels.job }}"
+          runbook: docs/monitoring.md#discarded-messages
+
+      - alert: LeveretSetAsideStoreFull
+        expr: max by (namespace, job, vhost) (leveret_set_aside_nearly_full) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Little or no room to set messages aside in vhost {{ $labels.vhost }} of {{ $labels.job }}"
+          runbook: docs/monitoring.md#discarded-messages
+
       - alert: LeveretDeliveryLimitDiscards
         expr: sum by (namespace, job) (increase(leveret_messages_discarded_total{reason="delivery_limit"}[1h])) > 0
         labels:
@@ -359,7 +375,7 @@ groups:
 
       - alert: LeveretBacklogWithoutConsumers
         expr: |
-          rabbitmq_detailed_queue_messages_ready{job=~".*leveret-queues", queue!="amq.mqtt.retained"} >= 10
+          rabbitmq_detailed_queue_messages_ready{job=~".*leveret-queues", queue!~"amq.mqtt.retained|amq.set-aside"} >= 10
           and delta(rabbitmq_detailed_queue_messages_ready[10m]) > 0
           and rabbitmq_detailed_queue_consumers == 0
           unless on (vhost, queue) leveret_stream_next_offset

@@ -377,3 +377,31 @@ fn new_token_applies_to_consumers_and_publishers(broker: &Broker, provider: &mut
     client.publish(1, "", "published", &Properties::default(), b"").unwrap();
     assert_eq!(client.await_failure(1).reply().unwrap().0, 403);
 }
+
+#[test]
+fn http_backend_decides_who_may_use_a_message_that_was_set_aside() {
+    const MESSAGES: &str = "queues/%2F/amq.set-aside/messages";
+    let Some((broker, service)) = start_with_service("30s", "1m") else { return };
+    let mut client = connect(&broker, "guest", "guest").unwrap();
+    client.confirm_select(1).unwrap();
+    for queue in ["own-1", "other", "own-2", "own-2"] {
+        client.publish(1, "", queue, &Properties::default(), "early").unwrap();
+    }
+    client.collect_confirms(1, 4).unwrap();
+    let app = broker.api.login("app", "external");
+    let count = |api: &e2e::http::Api| api.get_json(MESSAGES)["items"].as_array().unwrap().len();
+    assert_eq!(count(&app), 3);
+    let questions = service.lock().unwrap().requests.clone();
+    assert_eq!(questions.iter().filter(|form| form.contains("&name=own-2")).count(), 1);
+
+    for queue in ["own-1", "other"] {
+        client.declare_queue(1, queue, DURABLE, &table! {}).unwrap();
+    }
+    let replay = app.post("moves/%2F", &json!({"source": "amq.set-aside", "replay": true}));
+    assert_eq!(replay.status, 201, "{}", replay.text());
+    wait::until("the replay ends", || app.get_json("moves")[0]["state"] == "completed");
+    assert_eq!(app.delete("queues/%2F/amq.set-aside/contents").status, 204);
+    assert_eq!(count(&broker.api), 1);
+    let depths = ["own-1", "other"].map(|queue| client.inspect_queue(1, queue).unwrap().messages);
+    assert_eq!(depths, [1, 0]);
+}

@@ -16,11 +16,13 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 /// Metrics without a series on a healthy plaintext cluster, and the modules that define them.
-const CONDITIONAL_METRICS: [(&str, &str); 5] = [
+const CONDITIONAL_METRICS: [(&str, &str); 7] = [
     ("leveret_certificate_expiry_timestamp_seconds", "health"),
     ("leveret_reconciliation_failures_total", "reconciliation"),
     ("leveret_reconciliation_queues_blocked", "reconciliation"),
     ("leveret_reconciliation_steps_total", "reconciliation"),
+    ("leveret_set_aside_messages", "aggregated"),
+    ("leveret_set_aside_nearly_full", "aggregated"),
     ("leveret_shortage_queue_bytes", "aggregated"),
 ];
 

@@ -7,6 +7,7 @@ use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder, quorum_arguments};
 use e2e::codec::Table;
 use e2e::content::Properties;
+use e2e::ctl::leveretctl;
 use e2e::http::Api;
 use e2e::mqtt::{self, QoS};
 use e2e::table;
@@ -240,4 +241,263 @@ async fn an_mqtt_session_hands_over_its_messages_unless_it_chose_its_expiry() {
         until("the session expires", || api.get(&format!("queues/%2F/{queue}")).status == 404);
     }
     await_stored(&api, &["imposed session_expired mqtt-subscription-imposedqos1"]);
+}
+
+/// Returns the standard output of a command that must succeed.
+#[track_caller]
+fn ctl(api: &Api, args: &[&str]) -> String {
+    let output = leveretctl(api, args);
+    assert_eq!(output.code, 0, "{output:?}");
+    output.stdout
+}
+
+/// Adds a user who may read the names that start with the user's own.
+fn add_user(api: &Api, name: &str) -> Api {
+    api.put(&format!("users/{name}"), &json!({"password": "secret", "tags": "management"}));
+    let permission = json!({"configure": "", "write": ".*", "read": format!("^{name}")});
+    assert_eq!(api.put(&format!("permissions/%2F/{name}"), &permission).status, 201);
+    api.login(name, "secret")
+}
+
+/// Returns the finished move.
+fn run_move(api: &Api, mut request: Value) -> Value {
+    request["source"] = json!("amq.set-aside");
+    let started = api.post("moves/%2F", &request);
+    assert_eq!(started.status, 201, "{}", started.text());
+    let path = format!("moves/%2F/{}", started.json()["id"].as_str().unwrap());
+    until("the move ends", || !api.get_json(&path)["finished_at"].is_null());
+    api.get_json(&path)
+}
+
+/// The kind of each problem, with the detail of its first example.
+fn problems(api: &Api) -> Vec<String> {
+    let list = api.get_json("problems?fresh=true");
+    let describe = |it: &Value| {
+        let detail = it["examples"][0]["detail"].as_str().unwrap_or("-");
+        format!("{} {detail}", it["kind"].as_str().unwrap())
+    };
+    list["problems"].as_array().unwrap().iter().map(describe).collect()
+}
+
+#[test]
+fn a_user_sees_and_removes_only_the_messages_of_sources_that_it_may_read() {
+    let cluster = ClusterBuilder::new().size(1).start();
+    let (api, mut client) = (cluster.api(0), confirming(&cluster, 0));
+    let [ann, eve] = ["ann", "eve"].map(|name| add_user(&api, name));
+    let properties = Properties { message_id: Some("m".into()), ..Properties::default() };
+    // More than a page, so that the first one has nothing for the user.
+    for _ in 0..1100 {
+        client.publish(1, "", "bob", &properties, "secret").unwrap();
+    }
+    client.collect_confirms(1, 1100).unwrap();
+    for queue in ["ann1", "ann2", "ann3", "ann4"] {
+        assert!(publish(&mut client, queue, &properties, "own"));
+    }
+    assert_eq!((stored(&ann).len(), stored(&eve).len()), (4, 0));
+    assert_eq!(ann.get_json(&format!("{STORE}/messages?body=secret"))["scanned"], 4);
+    let first_id = |api: &Api| api.get_json(&format!("{STORE}/messages"))["items"][0]["id"].clone();
+    let (foreign, own) = (first_id(&api), first_id(&ann));
+    let get = |id: &Value| ann.get(&format!("{STORE}/messages/{}", id.as_str().unwrap())).status;
+    assert_eq!((get(&foreign), get(&own)), (404, 200));
+    for view in ["groups", "unacknowledged"] {
+        assert!(ann.get(&format!("{STORE}/{view}")).status >= 400, "{view}");
+    }
+    let found = ann.get_json("find/%2F?message_id=m")["items"].clone();
+    assert_eq!(found.as_array().unwrap().len(), 4);
+    assert_eq!([&found[0]["reason"], &found[0]["set_aside_from"]], ["no_queue", "ann1"]);
+    assert_eq!(problems(&eve), [""; 0]);
+    assert!(!problems(&ann).concat().contains("bob"));
+
+    let delete = |body| ann.post(&format!("{STORE}/messages/delete"), &body).json();
+    assert_eq!(
+        delete(json!({"ids": [foreign, own]})),
+        json!({"deleted": 1, "not_deleted": [foreign]})
+    );
+    assert_eq!(delete(json!({"group": "bob"}))["deleted"], 0);
+    assert_eq!(delete(json!({"group": "ann2"}))["deleted"], 1);
+    let preview = ann.delete(&format!("loss/{STORE}/contents")).json();
+    assert_eq!(preview["messages"], 2);
+    assert!(publish(&mut client, "ann5", &properties, "late"));
+    let purge = format!("{STORE}/contents?shown={}", preview["token"].as_str().unwrap());
+    assert_eq!(ann.delete(&purge).status, 204);
+    assert_eq!(stored(&ann), ["late no_queue ann5"]);
+    assert_eq!(ann.delete(&format!("{STORE}/contents")).status, 204);
+    assert_eq!(api.delete(&format!("loss/{STORE}/contents")).json()["messages"], 1100);
+}
+
+#[test]
+fn a_replay_returns_each_message_to_its_source_without_its_label() {
+    let cluster = ClusterBuilder::new().start();
+    let (api, mut client) = (cluster.api(1), confirming(&cluster, 0));
+    let ann = add_user(&api, "ann");
+    until("the user exists", || ann.get("vhosts").json() != json!([]));
+    declare_with(&mut client, "ann-dead", &table! { "x-dead-letter-exchange" => "nowhere" }, "a");
+    reject(&mut client, "ann-dead", false);
+    let delayed = json!({"type": "x-delayed-message", "arguments": {"x-delayed-type": "fanout"}});
+    assert_eq!(cluster.api(0).put("exchanges/%2F/ann-later", &delayed).status, 201);
+    let delay = Properties::with_headers(table! { "x-delay" => 1 });
+    client.publish(1, "ann-later", "key", &delay, "b").unwrap();
+    client.collect_confirms(1, 1).unwrap();
+    for queue in ["ann-new", "ann-never", "bob"] {
+        assert!(publish(&mut client, queue, &Properties::default(), "c"));
+    }
+    until("all are set aside", || stored(&api).len() == 5);
+    for queue in ["ann-new", "bob", "due1", "due2"] {
+        client.declare_queue(1, queue, DURABLE, &table! {}).unwrap();
+    }
+    for queue in ["due1", "due2"] {
+        client.bind(1, queue, "ann-later", "", &table! {}).unwrap();
+    }
+    until("the bindings are known", || api.get_json("queues/%2F/due2/bindings")[1].is_object());
+
+    let replay = run_move(&ann, json!({"replay": true}));
+    let counts = [&replay["moved"], &replay["skipped"], &replay["skip_reasons"]["queue_deleted"]];
+    assert_eq!(counts, [3, 1, 1], "{replay}");
+    assert_eq!(run_move(&ann, json!({"destination": "ann-new"}))["moved"], 1);
+    await_stored(&api, &["c no_queue bob"]);
+    for (queue, body) in
+        [("ann-dead", "a"), ("due1", "b"), ("due2", "b"), ("ann-new", "c"), ("ann-new", "c")]
+    {
+        let message = client.await_get_unacked(1, queue);
+        assert_eq!(message.text(), body);
+        assert!(!format!("{:?}", message.properties).contains("x-set-aside"), "{message:?}");
+    }
+
+    let into_store = json!({"source": "ann-new", "destination": "amq.set-aside"});
+    assert!(api.post("moves/%2F", &into_store).reason().contains("cannot be used directly"));
+    assert!(publish(&mut client, "bob", &Properties::default(), "stays"));
+    for (name, from, to) in [("in", "bob", "amq.set-aside"), ("out", "amq.set-aside", "bob")] {
+        let value = json!({"src-uri": "amqp://", "src-queue": from, "dest-uri": "amqp://", "dest-queue": to});
+        assert_eq!(
+            api.put(&format!("parameters/shovel/%2F/{name}"), &json!({"value": value})).status,
+            201
+        );
+    }
+    until("both shovels are refused", || {
+        let all = api.get_json("shovels");
+        all.as_array().unwrap().iter().filter(|it| it["reason"].is_string()).count() == 2
+    });
+    assert_eq!(stored(&api), ["c no_queue bob"]);
+    assert_eq!(api.get_json("queues/%2F/bob/messages")["items"][0]["payload"], "stays");
+}
+
+#[tokio::test]
+async fn the_messages_of_an_mqtt_session_stay_with_its_owner() {
+    let setup = ClusterBuilder::new().size(1).listeners(&["mqtt"]);
+    let cluster = setup.set("mqtt.max_session_expiry", "\"3s\"").start();
+    let api = cluster.api(0);
+    let [ann, eve] = ["ann", "eve"].map(|name| {
+        let user = add_user(&api, name);
+        let all = json!({"configure": ".*", "write": ".*", "read": ".*"});
+        api.put(&format!("permissions/%2F/{name}"), &all);
+        user
+    });
+    let connect = |user| {
+        let options = mqtt::Options::new(cluster.listener(0, "mqtt"), "device");
+        options.login(user, "secret").session(u32::MAX)
+    };
+    let mut device = connect("ann").connect().await.unwrap();
+    device.subscribe("t", QoS::AtLeastOnce).await.unwrap();
+    let office = mqtt::Options::new(cluster.listener(0, "mqtt"), "office");
+    let mut office = office.connect().await.unwrap();
+    office.publish(mqtt::message("t", "private", QoS::AtLeastOnce)).await.unwrap();
+    device.next_message().await.unwrap();
+    drop(device);
+    let queue = "queues/%2F/mqtt-subscription-deviceqos1";
+    until("the session expires", || api.get(queue).status == 404);
+
+    let mut device = connect("eve").connect().await.unwrap();
+    device.subscribe("t", QoS::AtLeastOnce).await.unwrap();
+    assert_eq!([&api, &ann, &eve].map(|user| stored(user).len()), [1, 1, 0]);
+    assert_eq!(run_move(&api, json!({"replay": true}))["skip_reasons"]["access_refused"], 1);
+}
+
+#[test]
+fn a_store_is_reported_unless_it_has_only_replies_and_is_not_listed() {
+    let cluster = ClusterBuilder::new().size(1).listeners(&["metrics"]).start();
+    let (api, mut client) = (cluster.api(0), confirming(&cluster, 0));
+    let metrics = || {
+        let text = Api::new(cluster.listener(0, "metrics")).request("GET", "/metrics", None);
+        let text = text.unwrap().text();
+        let lines = text.lines().filter(|line| line.starts_with("leveret_set_aside"));
+        lines.map(|line| line.rsplit(' ').next().unwrap()).collect::<Vec<_>>().join(" ")
+    };
+    let limit = json!({"pattern": "^amq\\.set-aside$", "definition": {"max-length": 12}});
+    api.put("operator-policies/%2F/small", &limit);
+    let reply = Properties { correlation_id: Some("7".into()), ..Properties::default() };
+    for _ in 0..20 {
+        assert!(publish(&mut client, "gone", &reply, "reply"));
+    }
+    assert_eq!((problems(&api), metrics()), (Vec::new(), "0 0".to_owned()));
+    assert_eq!(api.get_json("queues"), json!([]));
+    assert_eq!(api.get_json("definitions")["queues"], json!([]));
+    let overview = api.get_json("overview");
+    assert_eq!(
+        [&overview["object_totals"]["queues"], &overview["queue_totals"]["messages"]],
+        [0, 0]
+    );
+
+    // Its own priority must not make a dead letter count as a reply.
+    client
+        .declare_queue(
+            1,
+            "q",
+            DURABLE,
+            &table! { "x-dead-letter-exchange" => "" , "x-dead-letter-routing-key" => "q2" },
+        )
+        .unwrap();
+    let lowest =
+        Properties { priority: Some(0), message_id: Some("m".into()), ..Properties::default() };
+    assert!(publish(&mut client, "q", &lowest, "dead"));
+    reject(&mut client, "q", false);
+    until_equal("the dead letter counts", &"1 0".to_owned(), metrics);
+    client.declare_queue(1, "q2", DURABLE, &table! {}).unwrap();
+    assert_eq!(problems(&api), ["messages_set_aside 1 for 'q' (dead_letter_unroutable)"]);
+    assert!(leveretctl(&api, &["doctor"]).stdout.contains("1 for 'q'"));
+    let found = ctl(&api, &["find_message", "m"]);
+    assert!(found.contains("amq.set-aside") && found.contains("dead_letter_unroutable"), "{found}");
+    for _ in 0..2 {
+        assert!(publish(&mut client, "missing", &Properties::default(), "early"));
+    }
+    assert_eq!((&*problems(&api)[0], &*metrics()), ("set_aside_store_full -", "3 1"));
+    ctl(&api, &["purge_queue", "amq.set-aside"]);
+    assert_eq!(problems(&api), [""; 0]);
+}
+
+#[test]
+fn a_restore_adds_the_messages_of_a_backup_to_the_store_of_its_target() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("backup");
+    let (path, source) = (path.to_str().unwrap(), ClusterBuilder::new().size(1).start());
+    let mut client = confirming(&source, 0);
+    declare_with(&mut client, "q", &table! { "x-dead-letter-exchange" => "nowhere" }, "dead");
+    reject(&mut client, "q", false);
+    assert!(publish(&mut client, "missing", &Properties::default(), "saved"));
+    let saved = ["dead dead_letter_unroutable q", "saved no_queue missing"];
+    await_stored(&source.api(0), &saved);
+    source.api(0).put("vhosts/other", &json!({}));
+    ctl(&source.api(0), &["backup", path]);
+
+    let target = ClusterBuilder::new().size(1).start();
+    ctl(&target.api(0), &["restore", "--skip", "vhost 'other'", path]);
+    assert_eq!(stored(&target.api(0)), saved);
+
+    let target = ClusterBuilder::new().size(1).start();
+    assert!(publish(&mut confirming(&target, 0), "q", &Properties::default(), "early"));
+    ctl(&target.api(0), &["restore", path]);
+    assert_eq!(stored(&target.api(0)), [saved[0], "early no_queue q", saved[1]]);
+}
+
+#[test]
+fn setting_a_policy_names_the_queues_that_it_skips() {
+    let cluster = ClusterBuilder::new().size(1).start();
+    let (api, mut client) = (cluster.api(0), cluster.channel(0));
+    client.declare_queue(1, "jobs-\u{e4}", DURABLE, &table! {}).unwrap();
+    client.declare_queue(1, "jobs-quorum", DURABLE, &quorum_arguments()).unwrap();
+    let warning = |definition| leveretctl(&api, &["set_policy", "p", "^jobs", definition]).error;
+    assert_eq!(warning(r#"{"dead-letter-exchange": "dlx"}"#), "");
+    let text = warning(r#"{"delivery-limit": 3}"#);
+    assert!(text.contains("skips 1 ") && text.ends_with("(classic)."), "{text}");
+    let text = warning(r#"{"delivery-limit": 3, "dead-letter-exchange": "dlx"}"#);
+    assert!(text.contains("'jobs-") && text.contains("set aside"), "{text}");
 }

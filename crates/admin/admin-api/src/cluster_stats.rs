@@ -271,14 +271,16 @@ pub fn sum_exchange_counters(
     sums
 }
 
-/// Sums queue statistics by virtual host, skipping queues that are not in `state`.
+/// Sums queue statistics by virtual host, skipping queues that are not listed in `state`.
 pub fn sum_queues(
     state: &State,
     queues: impl IntoIterator<Item = (QueueId, QueueStats)>,
 ) -> Vec<QueueSum> {
     let mut sums: BTreeMap<&str, QueueSum> = BTreeMap::new();
     for (id, stats) in queues {
-        let Some(queue) = state.queue_by_id(id) else { continue };
+        let Some(queue) = state.queue_by_id(id).filter(|it| !it.is_set_aside_store()) else {
+            continue;
+        };
         let sum = sums.entry(&*queue.vhost).or_default();
         sum.queues += 1;
         sum.messages += stats.messages();
@@ -297,7 +299,7 @@ pub fn reported_queue_sums(state: &State, reports: &[NodeReport]) -> Option<Vec<
         sums.extend_from_slice(report.queue_sums.as_deref()?);
     }
     let reported: usize = sums.iter().map(|sum| sum.queues).sum();
-    let declared: usize = state.vhosts().map(|vhost| state.queue_count(&vhost.name)).sum();
+    let declared: usize = state.vhosts().map(|vhost| state.listed_queue_count(&vhost.name)).sum();
     (reported <= declared).then_some(sums)
 }
 

@@ -16,6 +16,7 @@ pub mod moves;
 pub mod request;
 pub mod restore;
 pub mod selector;
+pub mod set_aside;
 pub mod shared_subscriptions;
 pub mod shovels;
 pub mod stats_query;
@@ -27,3 +28,5 @@ pub use api::AdminApi;
 /// The header in which the response to a policy change lists the nodes that have not applied it,
 /// separated by commas. It is absent if all have.
 pub const NODES_BEHIND: &str = "leveret-nodes-behind";
+/// The header with a sentence about a request that has succeeded, but does less than it seems to.
+pub const WARNING: &str = "x-leveret-warning";

@@ -27,7 +27,10 @@ pub struct MoveRequest {
 /// Requires read permission on the source, write permission on the default exchange, which covers
 /// every queue of the virtual host but the MQTT sessions of others, and a management tag.
 pub fn check_permissions(state: &State, access: &Access, source: &str) -> Result<(), Refusal> {
-    access.check_queue(state, Right::Read, source)?;
+    // The store checks the source of each message instead.
+    if source != model::set_aside::QUEUE {
+        access.check_queue(state, Right::Read, source)?;
+    }
     access.check_exchange(Right::Write, "")?;
     if access.user.is_management() {
         return Ok(());
@@ -98,11 +101,11 @@ pub struct SkipReasons {
     pub not_ready: u64,
     /// Replay only: the message has no `x-death` header, or a publisher supplied it.
     pub not_dead_lettered: u64,
-    /// Replay only: the queue that dead-lettered the message no longer exists.
+    /// Replay only: the queue or delayed exchange that the message came from does not exist.
     pub queue_deleted: u64,
     /// Replay only: the source itself dead-lettered the message.
     pub same_queue: u64,
-    /// Replay only: the queue that dead-lettered the message is the MQTT session of another user.
+    /// Replay only: the message came from an internal queue, or the MQTT session of another user.
     pub access_refused: u64,
 }
 

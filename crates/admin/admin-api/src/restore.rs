@@ -5,9 +5,10 @@ use metadata::objects::exchange::Exchange;
 use metadata::state::State;
 
 /// Names an object that makes `target` non-empty. Users, vhosts and named journals do not count.
-/// Nor do limits and operator policies, which the configuration can give to a new node.
+/// Nor do limits and operator policies, which the configuration can give to a new node, or messages
+/// that were set aside, which any early publisher causes.
 pub fn find_existing_object(target: &State) -> Option<String> {
-    if let Some(queue) = target.all_queues().next() {
+    if let Some(queue) = target.all_queues().find(|queue| !queue.is_set_aside_store()) {
         return Some(ObjectName::new("queue", &queue.name, Some(&queue.vhost)).to_string());
     }
     target.vhosts().find_map(|vhost| {

@@ -8,9 +8,9 @@ use std::io::{self, BufRead as _, BufReader};
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use admin_api::NODES_BEHIND;
 use admin_api::body::ErrorBody;
 use admin_api::body::cluster::{Node, Overview};
+use admin_api::{NODES_BEHIND, WARNING};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use model::address::short_node_name;
@@ -52,6 +52,8 @@ pub struct Client {
     connection: OnceLock<Connection>,
     /// The first [`NODES_BEHIND`] header that a response had.
     pub(crate) nodes_behind: OnceLock<String>,
+    /// The first [`WARNING`] header.
+    pub(crate) warning: OnceLock<String>,
 }
 
 #[derive(Debug)]
@@ -110,6 +112,7 @@ impl Client {
             allows_relay: false,
             connection: OnceLock::new(),
             nodes_behind: OnceLock::new(),
+            warning: OnceLock::new(),
         }
     }
 
@@ -282,8 +285,10 @@ impl Client {
             .map_err(|error| CommandError::new(Exit::Usage, error.to_string()))?;
         let response = agent.run(request).map_err(|error| endpoint.transport_error(&error))?;
         let status = response.status().as_u16();
-        if let Some(nodes) = response.headers().get(NODES_BEHIND).and_then(|it| it.to_str().ok()) {
-            self.nodes_behind.get_or_init(|| nodes.to_owned());
+        for (name, first) in [(NODES_BEHIND, &self.nodes_behind), (WARNING, &self.warning)] {
+            if let Some(text) = response.headers().get(name).and_then(|it| it.to_str().ok()) {
+                first.get_or_init(|| text.to_owned());
+            }
         }
         let incoming = Incoming(status, response.into_body(), endpoint.clone());
         if let (401, Endpoint::Url { base, skipped_socket }) = (status, endpoint) {

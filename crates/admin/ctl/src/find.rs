@@ -16,7 +16,7 @@ use crate::client::{elements, path};
 use crate::discards::format_time;
 use crate::exit::{CommandError, Exit, Result};
 use crate::list::select_columns;
-use crate::output::escape_controls;
+use crate::output::{escape_controls, to_text};
 use crate::run::CommandContext;
 
 const COLUMNS: &str = "source_type source state reason id routing_key message_id death_reason \
@@ -139,6 +139,15 @@ fn print(cx: &mut CommandContext<'_>, all: &Results) -> Result<()> {
     }
     let columns = COLUMNS.split(' ').map(str::to_owned).collect();
     cx.print(&select_columns(&rows, columns, &[("holder", "holder.connection_name")]))?;
+    let set_aside =
+        |it: &Value| Some((it["set_aside_from"].as_str()?.to_owned(), it["id"].clone()));
+    for (source, id) in all.items.iter().filter_map(set_aside) {
+        let (source, id) = (escape_controls(&source), to_text(&id));
+        cx.print_result(&format!(
+            "Message {id} for '{source}' was set aside. Remove the reason above, then run \
+             `replay_dead_letters amq.set-aside --ids {id}`."
+        ))?;
+    }
     cx.print_result(&format!("{}. Not covered:", all.describe_progress()))?;
     let skipped = all.skipped_queues.iter().map(|(reason, names)| {
         let listed = names[..names.len().min(MAX_NAMED)].join(", ");

@@ -52,6 +52,9 @@ fn run_command(arguments: &Arguments, out: &mut dyn Write, err: &mut dyn Write) 
     let client = Client::new(options, arguments.request_timeout());
     let mut cx = CommandContext { client, arguments, out };
     cx.execute()?;
+    if let Some(warning) = cx.client.warning.get() {
+        writeln!(err, "Warning: {warning}")?;
+    }
     if let Some(nodes) = cx.client.nodes_behind.get() {
         writeln!(
             err,

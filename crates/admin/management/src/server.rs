@@ -404,7 +404,12 @@ async fn run_sampler(node: Arc<dyn AdminApi>, rates: Arc<SharedRates>) {
 pub async fn take_sample(node: &dyn AdminApi) -> Sample {
     // Nodes that respond do so at once; the rest of the time is spent waiting for the others.
     let at_ms = now_ms();
-    let reports = node.collect_reports(StatsQuery::TOTALS).await;
-    let readings = crate::api::history::read(&node.state(), &reports);
+    let (mut reports, state) = (node.collect_reports(StatsQuery::TOTALS).await, node.state());
+    for report in &mut reports {
+        report
+            .queues
+            .retain(|it| !state.queue_by_id(it.id).is_some_and(|it| it.is_set_aside_store()));
+    }
+    let readings = crate::api::history::read(&state, &reports);
     Sample { readings, ..Sample::from_reports(at_ms, reports, &node.node_names()) }
 }

@@ -346,6 +346,17 @@ impl Access {
         self.check(right, Resource::Topic { exchange, routing_key })
     }
 
+    /// Checks that the user may read a message of an exchange, as a binding could.
+    pub fn check_exchange_message(&self, state: &State, exchange: &str, key: &str) -> Result {
+        self.check_exchange(Right::Read, exchange)?;
+        // A deleted exchange may have been a topic exchange.
+        let kind = state.exchange(&self.vhost, exchange).map(|it| it.routing_kind());
+        if kind.is_none_or(|kind| kind == ExchangeKind::Topic) {
+            self.check_topic(Right::Read, exchange, key)?;
+        }
+        Ok(())
+    }
+
     /// Checks an MQTT topic or filter, in addition to its routing key: `a.b/c` and `a/b/c` share
     /// that key, but may belong to different users. Call this only for topic exchanges.
     pub fn check_mqtt_topic(&self, right: Right, exchange: &str, topic: &str) -> Result {

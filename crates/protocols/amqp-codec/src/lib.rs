@@ -18,6 +18,7 @@ pub mod output;
 pub mod properties;
 pub mod publish;
 mod reader;
+pub mod set_aside;
 pub mod table;
 #[cfg(test)]
 mod testing;

@@ -7,7 +7,6 @@
 //! Headers are edited in encoded form, because a parsed table does not keep its field order.
 
 pub mod replay;
-pub mod set_aside;
 
 use amq_protocol_types::{AMQPValue, FieldArray, FieldTable};
 use amqp_codec::delay::{DELAY_HEADER, DelayRequest, ID_HEADER};

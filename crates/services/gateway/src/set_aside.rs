@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use amqp_codec::properties::Properties;
+use amqp_codec::set_aside::Label;
 use client_api::request::Publish;
 use metadata::command::{Command, DeclareQueue};
 use metadata::limits::Limits;
@@ -13,7 +14,6 @@ use model::flow::FlowReason;
 use model::set_aside::Reason;
 use model::time::Millis;
 use queue_shard::cc_bcc;
-use queue_shard::dead_letter::set_aside::Label;
 use queue_shard::router::DeliveryOptions;
 
 use crate::context::GatewayContext;
@@ -27,14 +27,11 @@ impl GatewayContext {
     /// Declares the store of `vhost` unless it exists. Limits on declarations do not apply, because
     /// messages would be lost for them.
     pub(crate) async fn declare_store(&self, vhost: &Name) -> Result<(), Refusal> {
-        let exists = || self.router.state().set_aside_store(vhost).is_some();
-        if exists() {
+        if self.router.state().set_aside_store(vhost).is_some() {
             return Ok(());
         }
         let declare = Command::DeclareQueue(DeclareQueue::set_aside_store(Arc::clone(vhost)));
-        let result = self.metadata_store.submit_within(declare, Limits::Import).await;
-        // The declaration is refused if another one has been faster.
-        if exists() { Ok(()) } else { result.map(drop) }
+        self.metadata_store.submit_within(declare, Limits::Import).await.map(drop)
     }
 }
 

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use admin_api::browse::{BrowseError, BrowseQuery, BrowsedMessage, Page};
 use admin_api::moves::{MoveRequest, MoveState, MoveStatus, SkipReasons, check_permissions};
+use admin_api::set_aside;
+use amqp_codec::set_aside::Label;
 use auth::Principal;
 use metadata::access::Access;
 use metadata::objects::queue::{Queue, QueueKind};
@@ -69,7 +71,10 @@ impl Plan {
                 "the source and the destination must be different queues",
             ));
         }
-        let source = state.check_use_queue(&vhost, &source, None, None)?;
+        let source = match state.queue(&vhost, &source).filter(|it| it.is_set_aside_store()) {
+            Some(store) => Arc::clone(store),
+            None => state.check_use_queue(&vhost, &source, None, None)?,
+        };
         if !source.kind.capabilities().destructive_reads {
             return Err(Refusal::invalid(format!(
                 "cannot move or replay messages out of stream '{}' in vhost '{vhost}', because \
@@ -154,24 +159,43 @@ impl Plan {
         message: &Message,
         skipped: &mut SkipReasons,
     ) -> Option<MessageCopy> {
+        let label = Label::read(message).filter(|_| self.source.is_set_aside_store());
         let copy = |target: &Arc<Queue>, origin| {
-            let message = replay::moved_copy(message, origin);
+            let detached = label.map(|_| Label::detach(message));
+            let message = replay::moved_copy(detached.as_ref().unwrap_or(message), origin);
             Some(MessageCopy { seq, target: Arc::clone(target), message })
         };
         if let Some(destination) = &self.destination {
             return copy(destination, None);
         }
-        let Some(origin) = replay::origin(message) else {
+        // A message that was set aside still has its exchange and routing key.
+        let (vhost, origin) =
+            (&self.source.vhost, replay::origin(message).filter(|_| label.is_none()));
+        let Some(name) = label.map(|it| it.source).or(origin.map(|it| it.queue)) else {
             skipped.not_dead_lettered += 1;
             return None;
         };
-        match state.queue(&self.source.vhost, origin.queue) {
+        let is_delayed =
+            label.is_some_and(|it| it.reason == model::set_aside::Reason::DelayedUnroutable);
+        let has_new_owner = label
+            .and_then(|it| it.owner)
+            .zip(model::mqtt::parse_session_queue(name))
+            .is_some_and(|(owner, (client_id, _))| {
+                state.session_owner(vhost, client_id).as_deref() != Some(owner)
+            });
+        match if is_delayed { state.delay_queue(vhost, name) } else { state.queue(vhost, name) } {
             None => skipped.queue_deleted += 1,
+            // Its delay is negative now, so the exchange routes it at once.
+            Some(target) if is_delayed => return copy(target, None),
             Some(target) if target.id == self.source.id => skipped.same_queue += 1,
-            Some(target) if self.access.check_session(state, &target.name).is_err() => {
+            Some(target)
+                if has_new_owner
+                    || target.is_internal()
+                    || self.access.check_session(state, name).is_err() =>
+            {
                 skipped.access_refused += 1;
             }
-            Some(target) => return copy(target, Some(origin)),
+            Some(target) => return copy(target, origin),
         }
         None
     }
@@ -332,7 +356,7 @@ impl<H: MoveHost> Transfer<H> {
             max_messages: BATCH_MESSAGES,
             max_body_bytes: None,
         };
-        let page = match self.unless_cancelled(Box::pin(self.host.browse(query))).await? {
+        let mut page = match self.unless_cancelled(Box::pin(self.host.browse(query))).await? {
             Ok(page) => page,
             Err(error @ BrowseError::Unreadable { .. }) => {
                 return Err(Stop::Failed(error.to_string()));
@@ -342,7 +366,14 @@ impl<H: MoveHost> Transfer<H> {
                 return Ok(Err(Stall { reason: format!("{}: {error}", stall.reason), ..stall }));
             }
         };
-        let mut batch = self.plan.select(&self.host.state(), range, &page, self.room());
+        let (state, Plan { user, access, source, .. }) = (self.host.state(), &self.plan);
+        if source.is_set_aside_store() {
+            let checked = set_aside::retain_readable(user, access, &state, &mut page);
+            if let Err(refusal) = self.unless_cancelled(checked).await? {
+                return Ok(Err(Stall { reason: refusal.text, timeout: UNAVAILABLE_TIMEOUT }));
+            }
+        }
+        let mut batch = self.plan.select(&state, range, &page, self.room());
         if batch.copies.is_empty() {
             return Ok(Ok(batch));
         }

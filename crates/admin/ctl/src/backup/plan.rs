@@ -175,7 +175,9 @@ impl Plan {
 
     /// Removes the queues of an interrupted restore, and the settings that affect declarations.
     fn clear_vhost(&mut self, source: &State, target: &State, vhost: &Name) {
-        for queue in target.queues(vhost) {
+        // Before the first run, a store has only messages that the backup lacks.
+        let is_restart = target.global_parameter(RESTORE_PARAMETER).is_some();
+        for queue in target.queues(vhost).filter(|it| is_restart || !it.is_set_aside_store()) {
             if source.queue(vhost, &queue.name).is_some_and(|queue| queue.durable) {
                 let vhost = vhost.clone();
                 self.objects.push(match queue.delayed_exchange.clone() {

@@ -204,12 +204,16 @@ fn verify_queue(
 
 /// Warns about the queues that would drop messages. Returns [`Backup::incoming`], and whether
 /// there are such queues.
-fn predict_losses(definitions: &State, queues: &[SavedQueue]) -> (BTreeMap<u64, Totals>, bool) {
+fn predict_losses(
+    definitions: &State,
+    queues: &[SavedQueue],
+    sets_aside: bool,
+) -> (BTreeMap<u64, Totals>, bool) {
     let mut incoming: BTreeMap<u64, Totals> =
         queues.iter().map(|saved| (saved.queue.id.0, saved.ready)).collect();
     let mut is_lossy = false;
     for SavedQueue { queue, dead, .. } in queues.iter().filter(|saved| saved.dead.messages > 0) {
-        if definitions.effective_queue(queue).dead_letter_exchange.is_none() {
+        if !sets_aside && definitions.effective_queue(queue).dead_letter_exchange.is_none() {
             eprintln!("Warning: {} has no exchange for its dead letters", describe(queue));
             is_lossy = true;
         }
@@ -315,7 +319,7 @@ impl Backup {
             return Err(invalid(reader.damage_error()));
         }
         progress.report_missed(&String::from_utf8_lossy(&frame.1));
-        let (incoming, is_lossy) = predict_losses(definitions, queues);
+        let (incoming, is_lossy) = predict_losses(definitions, queues, source.has_safeguards());
         if is_lossy && !accept_message_loss {
             let outcome = if restore.is_some() { "" } else { "; nothing was changed" };
             return Err(CommandError::data(format!(
@@ -474,7 +478,7 @@ fn check_target(
         (Some(run_id), _) if restart => Ok(run_id),
         (Some(_), _) => Err(CommandError::data(
             "a restore of this backup is running or was interrupted. Use --restart to delete its \
-             queues, with any messages published to them since, and start again",
+             queues, with any other messages in them, and start again",
         )),
     }
 }

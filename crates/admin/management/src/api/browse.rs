@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-use admin_api::AdminApi;
 use admin_api::body::messages::{MessageProperties, PayloadEncoding};
 use admin_api::browse::{BrowseQuery, BrowsedMessage, MessageState, Page, truncated_len};
 use admin_api::selector::MessageSelector;
+use admin_api::set_aside;
 use amqp_codec::properties::{MessageHeaders, Properties};
 use axum::extract::{OriginalUri, Query};
 use axum::http::{StatusCode, Uri};
@@ -158,8 +158,9 @@ pub(super) enum QueuedState {
 
 /// Lists or searches the messages of a queue without changing them.
 ///
-/// Requires read permission on the queue, which must not be exclusive. One request examines up to
-/// 10,000 messages or about 32 MiB, for about two seconds.
+/// Requires read permission on the queue, which must not be exclusive, or in `amq.set-aside` on the
+/// source of each message. One request examines up to 10,000 messages or about 32 MiB, for about two
+/// seconds.
 #[utoipa::path(get, path = "/queues/{vhost}/{name}/messages", params(BrowseParams),
     responses((status = 200, body = QueuedMessagePage)))]
 async fn list(uri: OriginalUri, cx: RequestContext) -> ApiResult {
@@ -176,13 +177,13 @@ async fn list(uri: OriginalUri, cx: RequestContext) -> ApiResult {
         if cx.state.queue_by_id(queue).is_none_or(|queue| queue.kind != QueueKind::Stream) {
             return Err(ApiError::bad_request("since is supported only for streams"));
         }
-        let page = read_page(&*cx.node, queue, Cursor::Since(time), 1, 0).await?;
+        let page = read_page(&cx, queue, Cursor::Since(time), 1, 0).await?;
         let Some(first) = page.messages.first() else {
             return Ok(ApiResponse::json(&QueuedMessagePage { token, ..Default::default() }));
         };
         range.first = first.seq.0;
     }
-    let page = scan(&*cx.node, queue, range, &params).await?;
+    let page = scan(&cx, queue, range, &params).await?;
     Ok(ApiResponse::json(&QueuedMessagePage { token, ..page }))
 }
 
@@ -200,7 +201,7 @@ async fn get(uri: OriginalUri, cx: RequestContext) -> ApiResult {
     let seq: u64 = id.parse().map_err(|_| not_found())?;
     let _memory = cx.memory.reserve(peak_bytes(truncate)).await?;
     let cursor = Cursor::Range(SeqRange { first: seq, last: seq });
-    let page = read_page(&*cx.node, queue, cursor, 1, truncate).await?;
+    let page = read_page(&cx, queue, cursor, 1, truncate).await?;
     let entry = page.messages.first().ok_or_else(not_found)?;
     Ok(ApiResponse::json(&QueuedMessage::new(entry, truncate)))
 }
@@ -219,9 +220,12 @@ pub(super) async fn check_readable(
     name: &str,
 ) -> Result<QueueId, Refusal> {
     let (user, state, vhost) = (&cx.user, &cx.state, &*access.vhost);
+    // `read_page` checks each of its messages.
+    if let Some(store) = state.queue(vhost, name).filter(|it| it.is_set_aside_store()) {
+        return Ok(store.id);
+    }
     // Only administrators may read the retained messages, because no topic permission is checked.
-    if let Some(store) =
-        state.queue(vhost, name).filter(|it| it.is_retained_store() || it.is_set_aside_store())
+    if let Some(store) = state.queue(vhost, name).filter(|it| it.is_retained_store())
         && user.is_administrator()
     {
         user.authorize(access, |access| access.check_queue(state, Right::Read, name)).await?;
@@ -260,21 +264,28 @@ pub(super) fn format_cursor(range: SeqRange) -> String {
     format!("{}-{}", range.first, range.last)
 }
 
-async fn read_page(
-    node: &dyn AdminApi,
+/// Reads a page. From a store of messages that were set aside, it has only those that the user may
+/// read, so it can be empty before the end.
+pub(super) async fn read_page(
+    cx: &RequestContext,
     queue: QueueId,
     cursor: Cursor,
     max_messages: usize,
     max_body_bytes: usize,
 ) -> ApiResult<Page> {
     let max_body_bytes = Some(max_body_bytes);
-    let page = node.browse(BrowseQuery { queue, cursor, max_messages, max_body_bytes }).await;
-    page.map_err(|error| ApiError::unavailable(error.to_string()))
+    let page = cx.node.browse(BrowseQuery { queue, cursor, max_messages, max_body_bytes }).await;
+    let mut page = page.map_err(|error| ApiError::unavailable(error.to_string()))?;
+    if let Some(store) = cx.state.queue_by_id(queue).filter(|it| it.is_set_aside_store()) {
+        let access = cx.user.access(&cx.state, &store.vhost).await?;
+        set_aside::retain_readable(&cx.user, &access, &cx.state, &mut page).await?;
+    }
+    Ok(page)
 }
 
 /// Collects matching messages until the result is full or the scan reaches a limit.
 async fn scan(
-    node: &dyn AdminApi,
+    cx: &RequestContext,
     queue: QueueId,
     mut range: SeqRange,
     params: &BrowseParams,
@@ -290,10 +301,11 @@ async fn scan(
     let deadline = Instant::now() + MAX_SCAN_TIME;
     let mut result = QueuedMessagePage::default();
     let (mut scanned_bytes, mut result_bytes) = (0, 0);
+    let is_search = params.is_search() || cx.param("name") == Some(model::set_aside::QUEUE);
     loop {
-        let wanted = if params.is_search() { SCAN_PAGE_MESSAGES } else { count - result.scanned };
+        let wanted = if is_search { SCAN_PAGE_MESSAGES } else { count - result.scanned };
         let wanted = wanted.min(MAX_SCAN_MESSAGES - result.scanned);
-        let page = read_page(node, queue, Cursor::Range(range), wanted, body_bytes).await?;
+        let page = read_page(cx, queue, Cursor::Range(range), wanted, body_bytes).await?;
         // A page without a continuation ends with the last message of the range.
         let last_listed = page.messages.last().map(|entry| entry.seq.0);
         let Some(last) = page.next.map(|next| next.last).or(last_listed) else { return Ok(result) };
@@ -317,6 +329,11 @@ async fn scan(
             if is_done {
                 break;
             }
+        }
+        match page.next {
+            _ if is_done => {}
+            Some(next) => range = next,
+            None => return Ok(result),
         }
         if is_done || Instant::now() >= deadline {
             return Ok(QueuedMessagePage { next: Some(format_cursor(range)), ..result });

@@ -4,14 +4,19 @@
 //! be delivered before it could be deleted too.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use admin_api::body::messages::{DeletedMessages, MessageDeletion};
+use admin_api::browse::Page;
+use amqp_codec::set_aside::Label;
 use metadata::objects::queue::Queue;
+use model::cursor::{Cursor, SeqRange};
 use model::groups::MemberPage;
 use model::id::Seq;
 use model::scheduling::GroupId;
 
 use super::access::Access;
+use super::browse::read_page;
 use super::context::RequestContext;
 use super::groups::{find_usable, no_groups};
 use super::loss::{self, Removal};
@@ -31,16 +36,46 @@ pub(super) fn routes() -> Vec<Route> {
 ///
 /// They are not dead-lettered. Messages that join the group during the request, or after the preview
 /// in `shown`, remain. Requires read permission on the queue, which must not be exclusive or a
-/// stream. After a 503, some of the messages may have been deleted.
+/// stream. In `amq.set-aside`, a group is a source, and the user must be able to read that. After a
+/// 503, some of the messages may have been deleted.
 #[utoipa::path(post, path = "/queues/{vhost}/{name}/messages/delete",
     request_body = MessageDeletion, responses((status = 200, body = DeletedMessages)))]
 async fn delete(cx: RequestContext) -> ApiResult {
-    let queue = find_usable(&cx, "deleting messages").await?;
-    let mut deletion = Deletion { cx: &cx, queue: &queue, count: 0 };
+    let queue = find_queue(&cx).await?;
+    Ok(ApiResponse::json(&execute(&cx, &queue, Removal::Messages).await?))
+}
+
+pub(super) async fn find_queue(cx: &RequestContext) -> ApiResult<Arc<Queue>> {
+    let [vhost, name] = cx.params();
+    match cx.state.queue(vhost, name).filter(|queue| queue.is_set_aside_store()) {
+        Some(store) => Ok(Arc::clone(store)),
+        None => find_usable(cx, "deleting messages").await,
+    }
+}
+
+/// Whether a purge of `queue` must leave the messages of other users, and so is a deletion.
+pub(super) fn is_partial_purge(cx: &RequestContext, queue: &Queue) -> bool {
+    queue.is_set_aside_store() && !cx.user.is_administrator()
+}
+
+pub(super) async fn execute(
+    cx: &RequestContext,
+    queue: &Queue,
+    removal: Removal,
+) -> ApiResult<DeletedMessages> {
+    let mut deletion = Deletion { cx, queue, count: 0 };
     let mut not_deleted = Vec::new();
-    match select(&cx)? {
+    match select(cx, removal)? {
         Selection::Ids(mut remaining) => {
-            let seqs: Vec<Seq> = remaining.iter().copied().map(Seq).collect();
+            let mut seqs = Vec::new();
+            for &id in &remaining {
+                let only = SeqRange { first: id, last: id };
+                if !is_partial_purge(cx, queue)
+                    || !read_store(cx, queue, only).await?.messages.is_empty()
+                {
+                    seqs.push(Seq(id));
+                }
+            }
             for batch in seqs.rchunks(BATCH_IDS) {
                 for seq in deletion.delete_batch(batch).await? {
                     remaining.remove(&seq.0);
@@ -50,13 +85,22 @@ async fn delete(cx: RequestContext) -> ApiResult {
         }
         Selection::Group(members) => deletion.delete_group(members).await?,
     }
-    Ok(ApiResponse::json(&DeletedMessages { deleted: deletion.count, not_deleted }))
+    Ok(DeletedMessages { deleted: deletion.count, not_deleted })
+}
+
+async fn read_store(cx: &RequestContext, store: &Queue, range: SeqRange) -> ApiResult<Page> {
+    let _memory = cx.memory.reserve(2 * Page::TARGET_BYTES).await?;
+    read_page(cx, store.id, Cursor::Range(range), 4 * BATCH_IDS, 0).await
 }
 
 /// Returns the number of messages that the request selects, and for a group the highest ID that it
 /// covers.
-pub(super) async fn count(cx: &RequestContext, queue: &Queue) -> ApiResult<(u64, u64)> {
-    let (mut count, mut members) = match select(cx)? {
+pub(super) async fn count(
+    cx: &RequestContext,
+    queue: &Queue,
+    removal: Removal,
+) -> ApiResult<(u64, u64)> {
+    let (mut count, mut members) = match select(cx, removal)? {
         Selection::Ids(ids) => return Ok((ids.len() as u64, 0)),
         Selection::Group(members) => (0, members),
     };
@@ -71,7 +115,11 @@ enum Selection {
     Group(Members),
 }
 
-fn select(cx: &RequestContext) -> ApiResult<Selection> {
+fn select(cx: &RequestContext, removal: Removal) -> ApiResult<Selection> {
+    let (next, last) = (Some(Seq(0)), loss::shown_mark(cx)?.map(Seq));
+    if matches!(removal, Removal::Purge) {
+        return Ok(Selection::Group(Members { id: None, next, last }));
+    }
     let MessageDeletion { ids, group, group_id } = cx.decode()?;
     let id = match (ids, group, group_id) {
         (Some(ids), None, None) => return parse_ids(&ids).map(Selection::Ids),
@@ -81,12 +129,13 @@ fn select(cx: &RequestContext) -> ApiResult<Selection> {
             .map_err(|_| ApiError::bad_request("group_id must be the id of a listed group"))?,
         _ => return Err(ApiError::bad_request("give exactly one of ids, group and group_id")),
     };
-    Ok(Selection::Group(Members { id, next: Some(Seq(0)), last: loss::shown_mark(cx)?.map(Seq) }))
+    Ok(Selection::Group(Members { id: Some(id), next, last }))
 }
 
 /// A scan of the messages that a group had at its preview, or else has at the first page.
 struct Members {
-    id: GroupId,
+    /// `None` for all sources of the messages that were set aside.
+    id: Option<GroupId>,
     next: Option<Seq>,
     last: Option<Seq>,
 }
@@ -94,7 +143,21 @@ struct Members {
 impl Members {
     async fn read(&mut self, cx: &RequestContext, queue: &Queue) -> ApiResult<Option<Vec<Seq>>> {
         let Some(first) = self.next else { return Ok(None) };
-        let page = cx.node.group_members(queue.id, self.id, first).await?;
+        let page = if let Some(id) = self.id.filter(|_| !queue.is_set_aside_store()) {
+            cx.node.group_members(queue.id, id, first).await?
+        } else {
+            let range = SeqRange { first: first.0, ..SeqRange::ALL };
+            let Page { mut messages, next } = read_store(cx, queue, range).await?;
+            let newest = messages.last().map_or(Seq(0), |entry| entry.seq);
+            let group = |label: Label<'_>| cx.node.group_id(label.source.as_bytes());
+            messages
+                .retain(|it| self.id.is_none() || self.id == Label::read(&it.message).map(group));
+            Some(MemberPage {
+                seqs: messages.iter().map(|entry| entry.seq).collect(),
+                next: next.map(|next| Seq(next.first)),
+                last_seq: next.map_or(newest, |next| Seq(next.last)),
+            })
+        };
         let Some(MemberPage { mut seqs, next, last_seq }) = page else {
             return if first == Seq(0) { Err(no_groups(queue)) } else { Ok(None) };
         };

@@ -7,7 +7,6 @@ use admin_api::request::{Discards, NodesExt as _};
 use admin_api::view::discards::{self, DiscardQuery, DiscardReport, SeriesReport};
 use axum::extract::OriginalUri;
 use metadata::access::{self, Right};
-use metadata::objects::exchange::ExchangeKind;
 use model::address::qualified_node_name;
 use model::discards::{DiscardReason, Publisher, Source};
 use serde::Deserialize;
@@ -126,15 +125,7 @@ pub(super) async fn may_read(
 ) -> bool {
     let check = |access: &access::Access| match source {
         Source::Queue(queue) => access.check_queue(&cx.state, Right::Read, queue),
-        Source::Exchange(exchange) => {
-            access.check_exchange(Right::Read, exchange)?;
-            // A deleted exchange may have been a topic exchange.
-            let kind = cx.state.exchange(&access.vhost, exchange).map(|it| it.routing_kind());
-            if kind.is_none_or(|kind| kind == ExchangeKind::Topic) {
-                access.check_topic(Right::Read, exchange, routing_key)?;
-            }
-            Ok(())
-        }
+        Source::Exchange(name) => access.check_exchange_message(&cx.state, name, routing_key),
     };
     cx.user.authorize(access, check).await.is_ok()
 }

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use admin_api::body::discards::DiscardGroup;
-use admin_api::browse::{BrowseQuery, BrowsedMessage, MessageState, Page};
+use admin_api::browse::{BrowsedMessage, MessageState, Page};
 use admin_api::cluster_stats::QueueInfo;
 use admin_api::response;
 use admin_api::selector::MessageSelector;
@@ -19,6 +19,7 @@ use admin_api::stats_query::StatsQuery;
 use admin_api::view::discards::DiscardQuery;
 use admin_api::view::queue::QueueState;
 use amqp_codec::properties::{MessageHeaders as _, Properties};
+use amqp_codec::set_aside::Label;
 use axum::extract::OriginalUri;
 use futures_util::future::join_all;
 use metadata::access::{self, Right};
@@ -34,7 +35,7 @@ use tokio::time::Instant;
 use utoipa::ToSchema;
 
 use super::access::Access;
-use super::browse::{QueuedState, check_readable, describe_state, parse_query};
+use super::browse::{QueuedState, check_readable, describe_state, parse_query, read_page};
 use super::context::RequestContext;
 use super::discards;
 use super::router::{Route, handler};
@@ -128,9 +129,11 @@ response! {
         delivery_count: u32 = entry.delivery_count,
         routing_key: String = entry.message.routing_key().to_owned(),
     } optional {
-        /// Why a `dead_letter` left its queue, or why a `ready` message waits: `no_consumers`, or
-        /// the `waiting_for` of its queue.
-        reason: String = find_reason(queue, info, entry.state).map(str::to_owned),
+        /// Why a `dead_letter` left its queue, why a message was set aside, or why a `ready` one
+        /// waits: `no_consumers`, or the `waiting_for` of its queue.
+        reason: String = find_reason(queue, info, entry).map(str::to_owned),
+        /// The queue or delayed exchange of a message that was set aside.
+        set_aside_from: String = label(queue, entry).map(|label| label.source.to_owned()),
         message_id: String = properties.message_id.map(to_text),
         correlation_id: String = properties.correlation_id.map(to_text),
         /// In milliseconds since the Unix epoch, as precise as in a listing of the queue.
@@ -146,11 +149,18 @@ response! {
     }
 }
 
+fn label<'a>(queue: &Queue, entry: &'a BrowsedMessage) -> Option<Label<'a>> {
+    Label::read(&entry.message).filter(|_| queue.is_set_aside_store())
+}
+
 fn find_reason(
     queue: &Queue,
     info: Option<&QueueInfo>,
-    state: MessageState,
+    entry @ &BrowsedMessage { state, .. }: &BrowsedMessage,
 ) -> Option<&'static str> {
+    if let Some(label) = label(queue, entry) {
+        return Some(label.reason.label());
+    }
     if state != MessageState::Ready {
         return describe_state(state).1.filter(|_| queue.delayed_exchange.is_none());
     }
@@ -262,17 +272,12 @@ async fn search_queues(
                 continue;
             }
             round.push(queue);
-            reads.push(cx.node.browse(BrowseQuery {
-                queue: id,
-                cursor: Cursor::Range(range),
-                max_messages: PAGE_MESSAGES,
-                max_body_bytes: Some(0),
-            }));
+            reads.push(read_page(cx, id, Cursor::Range(range), PAGE_MESSAGES, 0));
         }
         let pages = join_all(reads).await;
         for (queue, page) in round.into_iter().zip(pages) {
             let Page { messages, mut next } = page.unwrap_or_else(|error| {
-                skipped.entry(error.to_string()).or_default().push(queue.name.to_string());
+                skipped.entry(error.reason).or_default().push(queue.name.to_string());
                 Page::default()
             });
             let last_listed = messages.last().map_or(0, |entry| entry.seq.0);

@@ -22,7 +22,7 @@ use serde_json::Value;
 
 use super::context::RequestContext;
 use super::policies::dry_run;
-use super::{definitions, deletion, exchanges, groups, policies, queues};
+use super::{definitions, deletion, exchanges, policies, queues};
 use crate::clock::now_ms;
 use crate::http::error::{ApiError, ApiResult};
 
@@ -142,7 +142,7 @@ async fn assess(cx: &RequestContext, removal: Removal) -> ApiResult<Assessment> 
             return Ok(of_shovel(cx, vhost, name).await);
         }
         _ if cx.param("component").is_some_and(|it| it != "operator_policy") => Vec::new(),
-        Removal::Purge => {
+        Removal::Purge if !deletion::is_partial_purge(cx, queues::find(cx, vhost, name)?) => {
             let queue = queues::find(cx, vhost, name)?;
             queues::require_destructive_reads(queue, "queue.purge")?;
             return Ok(of_queue(cx, queue, |stats| stats.messages() - stats.unsettled).await);
@@ -159,10 +159,10 @@ async fn assess(cx: &RequestContext, removal: Removal) -> ApiResult<Assessment> 
                 None => Vec::new(),
             }
         }
-        Removal::Messages => {
-            let queue = groups::find_usable(cx, "deleting messages").await?;
+        Removal::Messages | Removal::Purge => {
+            let queue = deletion::find_queue(cx).await?;
             let identity = identify(cx, &queue).await;
-            let (count, mark) = deletion::count(cx, &queue).await?;
+            let (count, mark) = deletion::count(cx, &queue, removal).await?;
             return Ok(Assessment { identity, mark, queues: vec![describe(&queue, count, false)] });
         }
         Removal::Vhost => {

@@ -44,7 +44,7 @@ async fn get(cx: RequestContext) -> ApiResult {
     let connections = visible.clone().count();
     let channels = visible.clone().map(|connection| connection.channels as usize).sum();
     let consumers = visible.map(|connection| connection.consumers).sum();
-    let queues: usize = vhosts.iter().map(|vhost| cx.state.queue_count(&vhost.name)).sum();
+    let queues: usize = vhosts.iter().map(|vhost| cx.state.listed_queue_count(&vhost.name)).sum();
     let exchanges: usize = vhosts.iter().map(|vhost| cx.state.exchanges(&vhost.name).count()).sum();
     let mut churn_totals = ChurnCounters::default();
     let mut message_totals = MessageCounters::default();

@@ -3,9 +3,11 @@
 pub(super) mod dry_run;
 
 use admin_api::body::definitions::PolicySettings;
-use admin_api::response;
+use admin_api::{WARNING, response};
+use axum::response::{IntoResponse as _, Response};
 use metadata::command::Command;
 use metadata::objects::policy::{ApplyTo, Policy};
+use metadata::state::State;
 
 use super::access::Access;
 use super::context::RequestContext;
@@ -15,6 +17,9 @@ use crate::http::body::{JsonObject, decode};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
+
+/// Keeps a header within the limits of proxies.
+const MAX_NAMED: usize = 5;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -71,9 +76,11 @@ async fn get_regular(cx: RequestContext) -> ApiResult {
 }
 
 /// Sets a policy.
+///
+/// The header `x-leveret-warning` names the matching queues that it skips because of their type.
 #[utoipa::path(put, path = "/policies/{vhost}/{name}", request_body = PolicySettings,
     responses((status = 201), (status = 204)))]
-async fn put_regular(cx: RequestContext) -> ApiResult {
+async fn put_regular(cx: RequestContext) -> ApiResult<Response> {
     let [vhost, name] = cx.params();
     let policy = parse(&cx.body, vhost, name)?;
     if !cx.user.is_administrator() {
@@ -82,7 +89,31 @@ async fn put_regular(cx: RequestContext) -> ApiResult {
             .authorize(&access, |access| access.check_policy(&cx.state, &policy.definition))
             .await?;
     }
-    Ok(ApiResponse::for_put(cx.submit(Command::PutPolicy(policy)).await?))
+    let is_new = cx.submit(Command::PutPolicy(policy)).await?;
+    let warning = describe_skipped(&cx.node.state(), vhost, name).map(|text| [(WARNING, text)]);
+    Ok((warning, ApiResponse::for_put(is_new)).into_response())
+}
+
+/// Names the queues that a policy matches, but whose type does not support it. The text is ASCII.
+fn describe_skipped(state: &State, vhost: &str, name: &str) -> Option<String> {
+    let (policy, pattern) =
+        state.policy(vhost, name).zip(state.policy_pattern(vhost, name, false))?;
+    let mut skipped: Vec<_> = state.queues(vhost).filter(|it| !it.is_internal()).collect();
+    skipped.retain(|it| {
+        !state.supports_policy(policy, false, it.kind)
+            && policy.covers_queue(it.kind, &it.name)
+            && pattern.matches(&it.name)
+    });
+    let names = skipped.iter().map(|it| format!("'{}' ({})", it.name.escape_default(), it.kind));
+    let names = names.take(MAX_NAMED).reduce(|names, next| names + ", " + &next)?;
+    let sets_aside = skipped.iter().any(|it| dry_run::sets_aside(&state.effective_queue(it)));
+    let outcome = if sets_aside { dry_run::SETS_ASIDE } else { "" };
+    let text = format!(
+        "the policy skips {} of the matching queues, whose type does not support all its keys, \
+         such as {names}. {outcome}",
+        skipped.len()
+    );
+    Some(text.trim_end().to_owned())
 }
 
 /// Deletes a policy.

@@ -1,5 +1,6 @@
 //! `/problems`, `/replicas` and `/nodes/NODE/stop-check`. None of them wakes a queue.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,14 +9,18 @@ use admin_api::body::health::{Problem, ProblemList, ProblemObjectType, ProblemSe
 use admin_api::request::{Discards, JournalCopies, NodesExt as _};
 use admin_api::stats_query::StatsQuery;
 use admin_api::view::discards::merge;
+use amqp_codec::set_aside::Label;
 use axum::Extension;
+use model::cursor::{Cursor, SeqRange};
 use model::discards::Source;
+use model::set_aside::Reason;
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout};
 use utoipa::ToSchema;
 
 use super::access::Access;
+use super::browse::read_page;
 use super::context::RequestContext;
 use super::discards::may_read;
 use super::replicas::resolve_node;
@@ -23,12 +28,16 @@ use super::router::{Route, handler};
 use crate::clock::now_ms;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
+use crate::problems::kind::ProblemKind;
 use crate::problems::replicas::ReplicaOverview;
 use crate::problems::rules::{self, Facts};
 use crate::problems::{Findings, backlog, command, discards, stop};
 use crate::sampler::Rates;
 
 const MAX_PROBLEMS: usize = 100;
+/// The messages of a store that are examined for their sources. Up to 1,000 can be replies.
+const MAX_SAMPLED: usize = 2000;
+const MAX_SOURCES: usize = 5;
 /// An assessment is reused for one second per this many queues, so that the load on the cluster
 /// does not grow with the number of queues or of consoles.
 const QUEUES_PER_SECOND_OF_REUSE: u64 = 500;
@@ -71,8 +80,11 @@ async fn list(Extension(cache): Extension<AssessmentCache>, cx: RequestContext) 
     for problem in &mut problems {
         if problem.object.kind == ProblemObjectType::Exchange {
             keep_readable_keys(&cx, problem).await;
+        } else if problem.kind == ProblemKind::MessagesSetAside.to_string() {
+            name_readable_sources(&cx, problem).await;
         }
     }
+    problems.retain(|problem| problem.count > 0);
     let response = ProblemList { collected_at: assessment.collected_at_ms, problems, omitted };
     Ok(ApiResponse::json(&response))
 }
@@ -149,6 +161,33 @@ async fn keep_readable_keys(cx: &RequestContext, problem: &mut Problem) {
     }
     problem.command =
         command("explain_route --vhost={vhost} {name} {key}", problem.examples.first());
+}
+
+/// Names the sources of the oldest messages in each store, as far as the user may read them. Only
+/// monitoring users learn of a store that has none of those.
+async fn name_readable_sources(cx: &RequestContext, problem: &mut Problem) {
+    for example in &mut problem.examples {
+        let vhost = example.vhost.as_deref().unwrap_or_default();
+        let Some(store) = cx.state.set_aside_store(vhost) else { continue };
+        let read = read_page(cx, store.id, Cursor::Range(SeqRange::ALL), MAX_SAMPLED, 0);
+        let Ok(Ok(page)) = timeout(REFRESH_TIMEOUT, read).await else { continue };
+        let mut counts = BTreeMap::new();
+        let labels = page.messages.iter().filter_map(|entry| Label::read(&entry.message));
+        for label in labels.filter(|label| label.reason != Reason::UnclaimedReply) {
+            *counts.entry((label.source, label.reason.label())).or_insert(0) += 1;
+        }
+        let named = counts.iter().take(MAX_SOURCES);
+        let mut parts: Vec<_> = named
+            .map(|((source, reason), count)| format!("{count} for '{source}' ({reason})"))
+            .collect();
+        let has_more = page.next.is_some() || counts.len() > MAX_SOURCES;
+        parts.extend(has_more.then(|| "possibly more".to_owned()));
+        example.detail = (!counts.is_empty()).then(|| parts.join("; "));
+    }
+    if !cx.user.is_monitor() {
+        problem.examples.retain(|example| example.detail.is_some());
+        problem.count = problem.examples.len();
+    }
 }
 
 /// The result of one round of queries to all nodes.

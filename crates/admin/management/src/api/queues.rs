@@ -18,6 +18,7 @@ use utoipa::ToSchema;
 use self::row::{Details, RowBuilder};
 use super::access::Access;
 use super::context::RequestContext;
+use super::deletion;
 use super::history::HistoryWriter;
 use super::loss::Removal;
 use super::router::{Route, handler};
@@ -66,7 +67,7 @@ struct QueueAction {
     action: String,
 }
 
-/// Lists queues.
+/// Lists queues, except `amq.set-aside`.
 ///
 /// With a `user` in the path, lists only the queues that this user declared.
 #[utoipa::path(get, path = "/queues",
@@ -82,7 +83,7 @@ async fn list(cx: RequestContext) -> ApiResult {
     let with_stats = !cx.query.is_true("disable_stats") || cx.query.is_true("enable_queue_totals");
     let mut queues: Vec<&Arc<Queue>> = Vec::new();
     for vhost in &vhosts {
-        queues.extend(cx.state.queues(&vhost.name));
+        queues.extend(cx.state.queues(&vhost.name).filter(|queue| !queue.is_set_aside_store()));
     }
     if let Some(user) = cx.param("user") {
         queues.retain(|queue| *queue.user_who_performed_action == *user);
@@ -175,10 +176,17 @@ async fn delete(cx: RequestContext) -> ApiResult {
 }
 
 /// Removes all messages of a queue except unacknowledged ones. Streams cannot be purged.
+///
+/// From `amq.set-aside`, removes only the messages that the user may read.
 #[utoipa::path(delete, path = "/queues/{vhost}/{name}/contents", responses((status = 204)))]
 async fn purge(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
-    require_destructive_reads(find(&cx, vhost, name)?, "queue.purge")?;
+    let queue = find(&cx, vhost, name)?;
+    require_destructive_reads(queue, "queue.purge")?;
+    if deletion::is_partial_purge(&cx, queue) {
+        deletion::execute(&cx, queue, Removal::Purge).await?;
+        return Ok(ApiResponse::NoContent);
+    }
     cx.node
         .perform(&cx.user, vhost, Request::QueuePurge { channel: 0, queue: name.to_owned() })
         .await?;

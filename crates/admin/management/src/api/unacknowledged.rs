@@ -94,6 +94,9 @@ async fn list(uri: OriginalUri, cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     let queue = queues::find(&cx, vhost, name)?;
     queues::require_destructive_reads(queue, "listing unacknowledged messages")?;
+    if queue.is_set_aside_store() {
+        cx.require_administrator()?;
+    }
     let queue = queue.id;
     let params: UnacknowledgedParams = parse_query(&uri.0)?;
     let range = parse_cursor(params.cursor.as_deref())?;

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use admin_api::set_aside;
 use admin_api::view::node::NodeStats;
 use admin_api::view::queue::QueueStats;
-use admin_api::view::report::NodeReport;
+use admin_api::view::report::{NodeReport, QueueReport};
 use metadata::state::State;
 use model::cancel::CancelReason;
 use model::counters::{GlobalCounters, MessageCounters};
@@ -69,6 +70,16 @@ pub fn write_object_counts(families: &mut MetricFamilies, state: &State, report:
     families.gauge("rabbitmq_consumers", "Consumers currently connected", consumers);
     families.gauge("rabbitmq_queues", "Queues available", report.queues.len() as u64);
     families.gauge("rabbitmq_exchanges", "Exchanges available", exchanges);
+    let (mut counts, mut full) = (Vec::new(), Vec::new());
+    for QueueReport { id, stats, .. } in &report.queues {
+        if let Some(store) = state.queue_by_id(*id).filter(|it| it.is_set_aside_store()) {
+            let is_full = set_aside::is_nearly_full(stats, &state.effective_queue(store));
+            counts.push((vec![("vhost", &*store.vhost)], to_f64(set_aside::unresolved(stats))));
+            full.push((vec![("vhost", &*store.vhost)], f64::from(is_full)));
+        }
+    }
+    families.gauges("leveret_set_aside_messages", "Messages set aside, except replies", counts);
+    families.gauges("leveret_set_aside_nearly_full", "1 if little or no room is left", full);
 }
 
 /// Writes uptime, CPU, memory, disk, file descriptor and alarm metrics.

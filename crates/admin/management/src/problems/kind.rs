@@ -9,7 +9,7 @@ use serde::Serialize;
 // Problems of equal severity are listed in this order, so causes precede their effects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum ProblemKind {
+pub(crate) enum ProblemKind {
     PublishersBlocked,
     MemoryAlarm,
     DiskAlarm,
@@ -46,6 +46,8 @@ pub(super) enum ProblemKind {
     QueueMemberDown,
     QueueMemberLagging,
     QueueBelowTarget,
+    SetAsideStoreFull,
+    MessagesSetAside,
     DeliveryLimitDiscards,
     DeadLettersUndeliverable,
     MessagesUnroutable,
@@ -97,6 +99,7 @@ const RECONCILE_PLAN: &str = "reconcile plan --vhost={vhost} {name}";
 const QUEUE_SIZES: &str = "list_queues --vhost={vhost} name consumers messages message_bytes";
 const BLOCKED_GROUPS: &str = "list_groups --blocked --vhost={vhost} {name}";
 const PARKED_GROUPS: &str = "list_groups --parked --vhost={vhost} {name}";
+const BROWSE: &str = "browse_messages --vhost={vhost} {name}";
 const ACTIVATION_LIST: &str = "activation list --journal={name}";
 
 const FILLING_REMEDY: &str = "Start consumers, purge or delete the queue, or limit its length with a \
@@ -154,6 +157,8 @@ impl ProblemKind {
             | Self::DeadLettersUndeliverable
             | Self::MessagesUnroutable => "problems.html#stop-unintended-discards",
             Self::DelayedMessagesOverdue => "delayed-messages.html",
+            Self::MessagesSetAside => "set-aside.html",
+            Self::SetAsideStoreFull => "set-aside.html#limits",
             Self::RetainedStoreFull => "problems.html#make-room-for-retained-messages",
             Self::StreamMessagesMissed => "streams.html#limit-its-size-and-age",
             Self::ShovelsSuspended | Self::ShovelStalled | Self::ShovelSkippedMessages => {
@@ -468,6 +473,23 @@ impl ProblemKind {
                 "Fix the consumer, or close its connection to requeue the messages. If it needs \
                  this long, set a longer consumer-timeout in a policy.",
                 "list_consumers --vhost={vhost}",
+            ),
+            Self::SetAsideStoreFull => (
+                Warning,
+                Queue,
+                "Little or no room to set messages aside in",
+                "Replay or purge its messages, or raise max-length or max-length-bytes with an \
+                 operator policy.",
+                BROWSE,
+            ),
+            Self::MessagesSetAside => (
+                Warning,
+                Queue,
+                "Messages were set aside in",
+                "Remove the cause, then return them with `leveretctl replay_dead_letters \
+                 amq.set-aside`, or discard them with `leveretctl purge_queue amq.set-aside`. Add \
+                 the --vhost.",
+                BROWSE,
             ),
             Self::DeliveryLimitDiscards => (
                 Warning,

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use admin_api::body::journals::JournalHealth;
 use admin_api::cluster_stats::{ClusterStats, NodeInfo, NodeNames, QueueInfo, QueuePlacement};
 use admin_api::member_health::{ClusterHealth, MemberHealth};
+use admin_api::set_aside;
 use admin_api::shovels::{COMPONENT, ShovelState, ShovelStatus};
 use admin_api::view::consumer::{ConsumerActivity, ConsumerInfo};
 use admin_api::view::discards::SeriesReport;
@@ -471,6 +472,19 @@ fn check_queue(
                          confirmed them.";
             let object = ProblemExample::queue(queue).with_detail(detail);
             findings.add(ProblemKind::DelayedMessagesOverdue, cause, object);
+        }
+        return;
+    }
+    if queue.is_set_aside_store() {
+        if set_aside::unresolved(&info.stats) > 0 {
+            let cause = "The broker keeps these messages because nobody chose to discard them.";
+            findings.add(ProblemKind::MessagesSetAside, cause, ProblemExample::queue(queue));
+        }
+        if set_aside::is_nearly_full(&info.stats, &facts.state.effective_queue(queue)) {
+            let cause = "The store has reached a fifth of a limit. From a quarter, messages may \
+                         have to wait in their sources, and the oldest of those that have none \
+                         are discarded.";
+            findings.add(ProblemKind::SetAsideStoreFull, cause, ProblemExample::queue(queue));
         }
         return;
     }

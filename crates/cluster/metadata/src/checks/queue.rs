@@ -38,8 +38,11 @@ impl State {
             access.check_queue(self, Right::Configure, &declare.name)?;
         }
         if let Some(existing) = self.queue(&declare.vhost, &declare.name) {
-            existing.check_client_access()?;
-            check_equivalent(existing, declare)?;
+            // Any node, and a restore, may need the store at the same time.
+            if !existing.is_set_aside_store() {
+                existing.check_client_access()?;
+                check_equivalent(existing, declare)?;
+            }
             return Ok(Some(Arc::clone(existing)));
         }
         self.check_new_queue(declare, access)?;
@@ -99,7 +102,8 @@ impl State {
         let Some(store) = self.queue(vhost, name).filter(|queue| is_store(queue)) else {
             return self.check_use_queue(vhost, name, connection, access);
         };
-        access.map_or(Ok(()), |access| access.check_queue(self, Right::Read, name))?;
+        let reader = access.filter(|_| store.is_retained_store());
+        reader.map_or(Ok(()), |access| access.check_queue(self, Right::Read, name))?;
         check_operator(store, "purge", access)?;
         Ok(Arc::clone(store))
     }

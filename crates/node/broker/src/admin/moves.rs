@@ -106,7 +106,10 @@ pub(super) async fn change(
     node.cluster.admit_client().await?;
     let state = node.router.state();
     let access = user.access(&state, vhost).await?;
-    user.authorize(&access, |access| access.check_queue(&state, Right::Read, name)).await?;
+    // In the store, the caller has checked the source of each message.
+    if !queue.is_set_aside_store() {
+        user.authorize(&access, |access| access.check_queue(&state, Right::Read, name)).await?;
+    }
     let connection = node.gateway.connections.internal().id;
     let command = MoveCommand { connection, step, seqs };
     match browse::call(node, queue.id, QueueCommand::Move(command)).await {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
+use amqp_codec::set_aside::Label;
 use client_api::request::Outcome;
 use model::cursor::Cursor;
 use model::groups::ParkedAction;
@@ -18,7 +19,6 @@ use queue_shard::browse::{self, Messages};
 use queue_shard::command::{
     ConsumeResult, DeleteConditions, DeleteResult, MoveCommand, MoveStep, Settlement,
 };
-use queue_shard::dead_letter::set_aside::Label;
 use queue_shard::forwarder::{Backlog, Cause};
 use queue_shard::group_key::{group_id, group_key};
 use queue_shard::rpc::command::{

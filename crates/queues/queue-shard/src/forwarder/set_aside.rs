@@ -1,6 +1,7 @@
 //! Sends the letters that have nowhere else to go to the [store](model::set_aside) of their virtual
 //! host.
 
+use amqp_codec::set_aside::Label;
 use model::message::Message;
 use model::set_aside::Reason;
 use model::settings::{DeadLetterFallback, Safeguards};
@@ -10,7 +11,6 @@ use super::route::RoutedLetter;
 use super::{Cause, Forwarder, PendingLetter, SourceQueue};
 use crate::command::Content;
 use crate::context::{ReaperRequest, ShardContext};
-use crate::dead_letter::set_aside::Label;
 use crate::dead_letter::{self, DeathInfo};
 use crate::discards::DiscardReason;
 use crate::router::{DeliveryOptions, Router};

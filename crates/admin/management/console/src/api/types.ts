@@ -495,6 +495,7 @@ export interface FoundMessage {
   message_id?: string;
   reason?: string;
   routing_key: string;
+  set_aside_from?: string;
   source: string;
   source_type: string;
   state: QueuedState;

@@ -277,6 +277,11 @@ const explainDeath = (reason = "") => DEATHS.get(reason) ?? `of the reason '${vi
 /** Returns a heading that the place of the message completes, and an explanation. */
 function explain(message: FoundMessage): [string, string] {
   const { source_type, state, reason, due_at, holder } = message;
+  if (message.set_aside_from != null)
+    return [
+      "Set aside in",
+      `It belongs to '${visible(message.set_aside_from)}', and was kept instead of dropped (${reason}). Remove that cause, then show the message and replay it.`,
+    ];
   if (source_type === "stream")
     return ["Stored in", `It has offset ${message.id}. Reading a stream does not remove it.`];
   if (source_type === "exchange")

@@ -11,7 +11,14 @@ import { DelayedCounts } from "../parts/delayed";
 import { DiscardStatus, SourceDiscards } from "../parts/discards";
 import { GetMessages } from "../parts/GetMessages";
 import { Groups } from "../parts/Groups";
-import { ExchangeLink, isRetainedStore, NodeLink, queuePath, VhostLink } from "../parts/links";
+import {
+  ExchangeLink,
+  isRetainedStore,
+  isSetAsideStore,
+  NodeLink,
+  queuePath,
+  VhostLink,
+} from "../parts/links";
 import { Live } from "../parts/Live";
 import { ConfirmRemoval } from "../parts/loss";
 import { Members } from "../parts/Members";
@@ -37,6 +44,7 @@ export function QueuePage({ vhost, name }: Scoped) {
   const url = queuePath({ vhost, name });
   const resource = useHistory<Queue>(url, "lengths", "msg_rates");
   const queue = resource.data;
+  const isStore = isRetainedStore({ name }) || isSetAsideStore({ name });
   return (
     <Page
       title={name}
@@ -54,14 +62,10 @@ export function QueuePage({ vhost, name }: Scoped) {
         queue &&
         !queue.delayed_exchange && (
           <>
-            {queue.type !== "stream" && !queue.exclusive && !isRetainedStore(queue) && (
-              <Pause queue={queue} />
-            )}
+            {queue.type !== "stream" && !queue.exclusive && !isStore && <Pause queue={queue} />}
             {queue.type !== "stream" && <Purge queue={queue} />}
-            <Delete queue={queue} />
-            {!isRetainedStore(queue) && (
-              <Publish exchange={{ vhost, name: "" }} routingKey={name} />
-            )}
+            {!isSetAsideStore(queue) && <Delete queue={queue} />}
+            {!isStore && <Publish exchange={{ vhost, name: "" }} routingKey={name} />}
           </>
         )
       }
@@ -92,6 +96,7 @@ export function QueuePage({ vhost, name }: Scoped) {
 function clientTabs(queue: Queue): (Tab | false)[] {
   const isStream = queue.type === "stream";
   const messages = { id: "messages", label: "Messages", content: <Messages queue={queue} /> };
+  if (isSetAsideStore(queue)) return [messages];
   if (isRetainedStore(queue)) return [can("administrator") && messages];
   return [
     !queue.exclusive && messages,
@@ -144,7 +149,7 @@ function Summary({ queue }: { queue: Queue }) {
   const isStream = queue.type === "stream";
   return (
     <>
-      <WaitNotice queue={queue} />
+      {!isSetAsideStore(queue) && <WaitNotice queue={queue} />}
       {queue.delayed_exchange ? (
         <>
           <Notice tone="idle">
@@ -164,6 +169,16 @@ function Summary({ queue }: { queue: Queue }) {
             of={{ Topics: count(queue.messages), "Message bodies": bytes(queue.message_bytes) }}
           />
         </>
+      ) : isSetAsideStore(queue) ? (
+        <>
+          <Notice tone="idle">
+            The broker keeps these messages because nobody chose to discard them. Under Messages,
+            see why, remove the cause and replay them. You see only those whose source you may read.
+          </Notice>
+          <Stats
+            of={{ Messages: count(queue.messages), "Message bodies": bytes(queue.message_bytes) }}
+          />
+        </>
       ) : isStream ? (
         <StreamCounts stream={queue} />
       ) : (
@@ -181,12 +196,14 @@ function Summary({ queue }: { queue: Queue }) {
       )}
       <QueueBalance queue={queue} />
       <SourceDiscards vhost={queue.vhost} source_type="queue" source={queue.name} />
-      <Activity>
-        <DepthChart of={queue} isStream={isStream} />
-        <RateChart of={queue.message_stats} />
-      </Activity>
+      {!isSetAsideStore(queue) && (
+        <Activity>
+          <DepthChart of={queue} isStream={isStream} />
+          <RateChart of={queue.message_stats} />
+        </Activity>
+      )}
       {isStream && <Retention stream={queue} />}
-      <DeliverySettings queue={queue} />
+      {!isSetAsideStore(queue) && <DeliverySettings queue={queue} />}
       <Section title="Details">
         <Facts
           of={{
@@ -248,8 +265,9 @@ function Purge({ queue }: { queue: Queue }) {
         <strong>
           <Name of={queue.name} />
         </strong>{" "}
-        will lose its ready messages, those that wait for a retry, and dead letters that it has not
-        forwarded yet. They are not dead-lettered. Unacknowledged messages remain.
+        {isSetAsideStore(queue)
+          ? "will lose the messages that you may read."
+          : "will lose its ready messages, those that wait for a retry, and dead letters that it has not forwarded yet. They are not dead-lettered. Unacknowledged messages remain."}
       </p>
     </ConfirmRemoval>
   );

@@ -11,7 +11,7 @@ import { Notice } from "../ui/layout";
 import { AsOf, Loaded } from "../ui/Loaded";
 import { Badges, Name } from "../ui/text";
 import { DeleteSelected, type Selection } from "./deletion";
-import { isRetainedStore, queuePath } from "./links";
+import { isRetainedStore, isSetAsideStore, queuePath } from "./links";
 import { deathsOf, MessageView } from "./MessageView";
 import { StartMove } from "./moves";
 
@@ -49,6 +49,7 @@ export function Messages({ queue }: { queue: Queue }) {
   const filters = Object.fromEntries(FILTERS.map((key) => [key, params.get(key) ?? ""]));
   const isStream = queue.type === "stream";
   const canMove = !isStream && !isRetainedStore(queue);
+  const isStore = isSetAsideStore(queue);
   // The ID of a message in a stream is its offset, so it can serve as the first cursor.
   const { offset, time, ...conditions } = filters;
   const isSearch = Object.values(conditions).some(Boolean);
@@ -143,9 +144,9 @@ export function Messages({ queue }: { queue: Queue }) {
             },
             !isStream && { title: "State", cell: (message) => <MessageState message={message} /> },
             { title: "Arrived", cell: (message) => dateTime(message.arrived_at) },
-            items.some(deathsOf) && {
-              title: "Dead-lettered",
-              cell: (message) => <LastDeath message={message} />,
+            (isStore || items.some(deathsOf)) && {
+              title: isStore ? "Set aside" : "Dead-lettered",
+              cell: (message) => <LastDeath message={message} isStore={isStore} />,
             },
             { title: "Routing key", cell: (message) => <Name of={message.routing_key} /> },
             {
@@ -258,8 +259,10 @@ function Search({
   );
 }
 
-function LastDeath({ message }: { message: QueuedMessage }) {
-  const death = deathsOf(message)?.[0];
+function LastDeath({ message, isStore }: { message: QueuedMessage; isStore: boolean }) {
+  const { headers } = message.properties;
+  const label = { reason: headers?.["x-set-aside-reason"], queue: headers?.["x-set-aside-source"] };
+  const death = isStore ? label : deathsOf(message)?.[0];
   return death ? (
     <>
       <Name of={valueText(death.reason ?? "")} />

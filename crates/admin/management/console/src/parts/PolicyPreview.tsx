@@ -80,7 +80,7 @@ function Effects({ applies, queues_losing_messages, count: total, objects, loss 
               ),
             },
             { title: "Effect", kind: "prose", cell: (row) => <Effect {...row} /> },
-            objects.some((row) => row.changes.length > 0) && {
+            objects.some((row) => row.changes.length + row.warnings.length > 0) && {
               title: "Changes",
               kind: "prose",
               cell: (row) => <Changes {...row} />,

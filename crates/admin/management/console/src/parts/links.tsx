@@ -10,6 +10,9 @@ export const DEFAULT_EXCHANGE = "amq.default";
 /** Whether the queue stores the retained MQTT messages of its virtual host. */
 export const isRetainedStore = ({ name }: { name: string }) => name === "amq.mqtt.retained";
 
+/** Whether the queue stores the messages that were set aside in its virtual host. */
+export const isSetAsideStore = ({ name }: { name: string }) => name === "amq.set-aside";
+
 export const queuePath = ({ vhost, name }: Scoped) => path`queues/${vhost}/${name}`;
 export const exchangePath = ({ vhost, name }: Scoped) =>
   path`exchanges/${vhost}/${name || DEFAULT_EXCHANGE}`;

@@ -9,7 +9,7 @@ use metadata::command::Command;
 use metadata::effective::QueueSettings;
 use metadata::limits::Limits;
 use metadata::state::State;
-use model::settings::Overflow;
+use model::settings::{DeadLetterFallback, Overflow};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -20,6 +20,13 @@ use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
 
 const MAX_OBJECTS: usize = 100;
+pub(super) const SETS_ASIDE: &str =
+    "Without a dead letter exchange, dead letters are set aside in amq.set-aside.";
+
+/// Whether a queue lacks a dead letter exchange only because a policy skips it.
+pub(super) fn sets_aside(settings: &QueueSettings) -> bool {
+    settings.safeguards.is_some_and(|it| it.dead_letters == DeadLetterFallback::PolicySkipped)
+}
 
 /// The effect that setting a policy would have now.
 #[derive(Serialize, ToSchema)]
@@ -52,7 +59,8 @@ struct PolicyEffect {
     may_lose_more: bool,
     /// The effective retries, delivery limits and group settings that would change, as text.
     changes: Vec<String>,
-    /// The effects of a changed group key on priorities and on existing messages.
+    /// The effects of a changed group key on priorities and on existing messages, and of a skipped
+    /// dead letter exchange.
     warnings: Vec<String>,
 }
 
@@ -132,6 +140,7 @@ async fn dry_run(cx: &RequestContext, is_operator: bool) -> ApiResult {
         (effect.dropped, effect.may_lose_more) = loss(&old, &new, stats, now_ms());
         effect.changes = scheduling::changes(&old, &new);
         effect.warnings = scheduling::warnings(&old, &new, stats);
+        effect.warnings.extend(sets_aside(&new).then(|| SETS_ASIDE.to_owned()));
         objects.push(effect);
     }
     for exchange in after.exchanges(vhost).filter(|it| !is_operator && !it.name.is_empty()) {
@@ -166,8 +175,10 @@ pub(in crate::api) fn loss(
         let (length, bytes) = (it.max_length.filter(|_| drops), it.max_bytes.filter(|_| drops));
         [length, bytes, it.max_age.map(|age| age.0), it.expires.map(|time| time.0)]
     };
-    let loses_dead_letters = (retains_dead_letters(old) && !retains_dead_letters(new))
-        || (old.dead_letter_exchange.is_some() && new.dead_letter_exchange.is_none());
+    let loses_dead_letters =
+        new.safeguards.is_none_or(|it| it.dead_letters == DeadLetterFallback::Discard)
+            && ((retains_dead_letters(old) && !retains_dead_letters(new))
+                || (old.dead_letter_exchange.is_some() && new.dead_letter_exchange.is_none()));
     let (old, new) = (limits(old), limits(new));
     let lowered = std::array::from_fn(|i| new[i].filter(|new| old[i].is_none_or(|old| *new < old)));
     let Some(stats) = stats else {

@@ -1,10 +1,10 @@
+use amqp_codec::set_aside::Label;
 use model::settings::DeadLetterFallback;
 use model::version::V2;
 
 use super::*;
 use crate::context::ReaperRequest;
 use crate::dead_letter::replay;
-use crate::dead_letter::set_aside::Label;
 
 impl Fixture {
     fn guarded(safeguards: Safeguards) -> Self {

@@ -1,9 +1,10 @@
 //! The headers that say why a message was [set aside](model::set_aside), and where it came from.
 
-use amqp_codec::properties::{MessageHeaders as _, Properties};
-use amqp_codec::table::{self, Value};
 use model::message::Message;
 use model::set_aside::{OWNER_HEADER, REASON_HEADER, Reason, SOURCE_HEADER};
+
+use crate::properties::{MessageHeaders as _, Properties};
+use crate::table::{self, Value};
 
 /// Describes a message in a store. Anywhere else, a publisher may have written these headers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
