@@ -34,6 +34,11 @@ impl Properties {
         Self { delivery_mode: Some(2), ..Self::default() }
     }
 
+    /// Returns properties with only `delivery_mode` set, to 1.
+    pub fn transient() -> Self {
+        Self { delivery_mode: Some(1), ..Self::default() }
+    }
+
     /// Returns properties with only `headers` set.
     pub fn with_headers(headers: Table) -> Self {
         Self { headers: Some(headers), ..Self::default() }

@@ -329,7 +329,7 @@ fn restore_keeps_message_states_and_refuses_unsafe_input() {
     for (queue, overflow) in [("rejecting", "reject-publish"), ("dropping", "drop-head")] {
         let arguments = table! { "x-max-length" => 1, "x-overflow" => overflow };
         client.declare_queue(1, queue, DURABLE, &arguments).unwrap();
-        client.publish(1, "", queue, &Properties::default(), "transient").unwrap();
+        client.publish(1, "", queue, &Properties::transient(), "transient").unwrap();
         for text in ["unacked", "ready"] {
             client.await_get_unacked(1, queue);
             client.publish_to_queue(1, queue, text).unwrap();

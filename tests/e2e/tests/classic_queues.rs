@@ -254,7 +254,7 @@ fn an_auto_delete_queue_can_be_redeclared_on_any_node_right_after_close_ok(clust
 fn a_late_acknowledgement_settles_no_message_of_a_later_boot(cluster: &mut Cluster) {
     cluster.channel(0).declare_queue(1, "late", DURABLE, &table! {}).unwrap();
     let mut client = cluster.channel(1);
-    client.publish_with(1, "", "late", 0, &Properties::default(), b"transient").unwrap();
+    client.publish_with(1, "", "late", 0, &Properties::transient(), b"transient").unwrap();
     let lost = client.await_get_unacked(1, "late");
     cluster.kill(0);
     cluster.start(0);

@@ -6,6 +6,7 @@ use e2e::client::Client;
 use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder};
 use e2e::codec::Table;
+use e2e::content::Properties;
 use e2e::http::Api;
 use e2e::wait::{until, until_equal};
 use e2e::{pair, table};
@@ -29,9 +30,13 @@ fn at_least_once() -> Table {
 
 /// Publishes one message, whose body is the name of its queue, and waits for the ack or nack.
 fn publish(cluster: &Cluster, node: usize, queue: &str) {
+    publish_with(cluster, node, queue, &Properties::persistent());
+}
+
+fn publish_with(cluster: &Cluster, node: usize, queue: &str, properties: &Properties) {
     let mut client = cluster.channel(node);
     client.confirm_select(1).unwrap();
-    client.publish_to_queue(1, queue, queue).unwrap();
+    client.publish(1, "", queue, properties, queue).unwrap();
     client.collect_confirms(1, 1).unwrap();
 }
 
@@ -145,7 +150,7 @@ fn target_that_dead_letters_its_refusals_takes_over_each_message_once(cluster: &
 
 #[test]
 fn fanout_dead_letter_cycle_terminates() {
-    let mut cluster = ClusterBuilder::new().size(1).start();
+    let cluster = ClusterBuilder::new().size(1).start();
     let mut client = cluster.channel(0);
     let arguments = table! { "x-message-ttl" => 0, "x-dead-letter-exchange" => "amq.fanout" };
     for name in (0..12).map(|number| format!("q{number}")) {
@@ -153,7 +158,10 @@ fn fanout_dead_letter_cycle_terminates() {
         client.bind(1, &name, "amq.fanout", "", &table! {}).unwrap();
     }
     publish(&cluster, 0, "q0");
-    until_equal("the copies are dropped", &11, || sum_metric(&mut cluster, &["dead_letter_cycle"]));
+    until_equal("the copies are set aside", &Some(11), || {
+        let store = cluster.api(0).get("queues/%2F/amq.set-aside");
+        store.json()["messages"].as_u64()
+    });
 }
 
 #[test]
@@ -188,7 +196,8 @@ fn discarded_messages_are_counted_once_per_cluster() {
                     &[arguments, &[&table! { "x-queue-type" => kind }]].concat(),
                 );
             }
-            publish(&cluster, 0, &queue);
+            // Some of these would be set aside if they were persistent.
+            publish_with(&cluster, 0, &queue, &Properties::transient());
             match reason {
                 "rejected" => reject(&mut client, &queue, false),
                 "delivery_limit" => reject(&mut client, &queue, true),

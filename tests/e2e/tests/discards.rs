@@ -79,7 +79,10 @@ fn each_discard_is_counted_and_listed_through_another_node() {
 
 fn queues_list_their_discards(cluster: &Cluster, kind: &str) {
     let (mut home, mut client, api) = (cluster.channel(0), cluster.channel(1), cluster.api(1));
-    let dead_letter = table! { "x-message-ttl" => 0, "x-dead-letter-exchange" => "amq.fanout" };
+    let dead_letter = table! {
+        "x-message-ttl" => 0, "x-dead-letter-exchange" => "amq.fanout",
+        "x-dead-letter-strategy" => "at-most-once",
+    };
     // The reason, the arguments, and the exit by which the message leaves if it enters at all.
     let cases = [
         ("expired", table! { "x-message-ttl" => 0 }, Some("expired")),
@@ -93,6 +96,10 @@ fn queues_list_their_discards(cluster: &Cluster, kind: &str) {
         ("queue_deleted", table! {}, None),
     ];
     for (reason, arguments, exit) in cases {
+        if (kind, reason) == ("classic", "dead_letter_unroutable") {
+            // A classic queue has no strategies, and sets the message aside.
+            continue;
+        }
         let queue = format!("{kind}-{reason}");
         declare(&mut home, &queue, kind, arguments);
         publish(cluster, 1, &queue, &[&queue]);

@@ -28,7 +28,7 @@ fn a_confirmed_message_survives_a_restart_and_a_crash() {
         ..Properties::persistent()
     };
     client.publish(1, "x", "a.b", &properties, "persistent").unwrap();
-    client.publish(1, "x", "a.b", &Properties::default(), "transient").unwrap();
+    client.publish(1, "x", "a.b", &Properties::transient(), "transient").unwrap();
     client.collect_confirms(1, 2).unwrap();
     for crash in [false, true, false] {
         if crash {

@@ -122,7 +122,7 @@ fn a_publish_to_a_missing_queue_is_kept_only_if_its_publisher_relies_on_that() {
     requester.close().unwrap();
     until("the queue is gone", || cluster.api(0).get("queues/%2F/replies").status == 404);
 
-    let transient = Properties { delivery_mode: Some(1), ..Properties::default() };
+    let transient = Properties::transient();
     assert!(publish(&mut client, "q", &transient, "transient"));
     assert!(publish(&mut client, "replies", &unmarked, "late"));
     assert!(publish(&mut client, "amq.gen-gone", &unmarked, "late"));
@@ -167,7 +167,7 @@ fn a_confirmed_message_is_stored_unless_it_says_that_it_is_transient() {
     let mut cluster = ClusterBuilder::new().size(1).start();
     let mut client = confirming(&cluster, 0);
     declare_with(&mut client, "q", &table! {}, "unmarked");
-    let transient = Properties { delivery_mode: Some(1), ..Properties::default() };
+    let transient = Properties::transient();
     assert!(publish(&mut client, "q", &transient, "transient"));
     cluster.kill(0);
     cluster.start(0);

@@ -77,7 +77,8 @@ async fn only_mqtt_messages_with_qos_0_skip_an_offline_session(cluster: &Cluster
     publisher.publish(at_most_once("skipped")).await.unwrap();
     publish(&mut publisher, "live", "QoS 1").await;
     let transient = json!({
-        "routing_key": "live", "payload": "AMQP", "payload_encoding": "string", "properties": {},
+        "routing_key": "live", "payload": "AMQP", "payload_encoding": "string",
+        "properties": {"delivery_mode": 1},
     });
     assert_eq!(cluster.api(1).post("exchanges/%2F/amq.topic/publish", &transient).status, 200);
 

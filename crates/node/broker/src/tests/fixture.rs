@@ -155,7 +155,7 @@ impl Client {
 
     pub(super) fn publish(&mut self, queue: &str, persistent: bool, body: &[u8]) {
         let properties = amqp_codec::properties::Properties {
-            delivery_mode: persistent.then_some(2),
+            delivery_mode: Some(1 + u8::from(persistent)),
             ..amqp_codec::properties::Properties::default()
         };
         let message = Message::from_parts("", queue, &properties.encode(), body);

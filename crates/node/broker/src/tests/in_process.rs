@@ -24,7 +24,11 @@ async fn connect_as_guest(fixture: &Fixture) -> LocalConnection {
 }
 
 fn transient_from_alice(number: u64) -> Publish {
-    let properties = Properties { user_id: Some(b"alice".as_slice()), ..Properties::default() };
+    let properties = Properties {
+        user_id: Some(b"alice".as_slice()),
+        delivery_mode: Some(1),
+        ..Properties::default()
+    };
     let message = Message::from_parts("orders", "new", &properties.encode(), b"x");
     Publish { channel: 1, confirm: Some(number), mandatory: true, message, options: None }
 }

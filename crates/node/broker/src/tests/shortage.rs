@@ -124,7 +124,7 @@ impl Scenario {
         for queue in queues {
             for _ in 0..NAMED_MESSAGES {
                 let properties = Properties {
-                    delivery_mode: is_persistent.then_some(2),
+                    delivery_mode: Some(1 + u8::from(is_persistent)),
                     ..Properties::default()
                 };
                 let publish = publish_with("", queue, &properties, &vec![0; MESSAGE_BYTES]);

@@ -90,6 +90,7 @@ fn headers_from_other_protocols_are_validated() {
     let properties = Properties {
         headers: Some(&headers),
         content_type: Some(b"a\nb"),
+        delivery_mode: Some(1),
         ..Properties::default()
     };
     let from_amqp = |key| Message::from_parts("amq.topic", key, &properties.encode(), b"x");
@@ -103,6 +104,14 @@ fn headers_from_other_protocols_are_validated() {
         harness.requests(),
         "Accept [1]; invalid_topic; Accept [2]; invalid_topic; Accept [3]; invalid_topic; Accept [4]"
     );
+}
+
+#[test]
+fn a_message_without_a_delivery_mode_is_kept_until_it_is_acknowledged() {
+    let message = Message::from_parts("amq.topic", "a", &Properties::default().encode(), b"x");
+    let mut harness = Harness::connect(5, &[]).with_subscription("#", 1);
+    harness.deliver(QOS_1, 1, &message);
+    assert_eq!(harness.responses(), "a=x q1 #1");
 }
 
 #[test]
