@@ -211,6 +211,7 @@ fn every_reported_value_changes_or_is_a_documented_constant() {
     exercise_messaging(&cluster, &mut audit);
     exercise_dead_lettering(&cluster, &mut audit);
     exercise_scheduling(&cluster, &mut audit);
+    exercise_set_aside(&cluster, &mut audit);
     exercise_clients(&cluster, &mut audit);
     exercise_outages(&mut cluster, &mut audit);
     for (name, _) in RESOURCES {
@@ -218,6 +219,18 @@ fn every_reported_value_changes_or_is_a_documented_constant() {
     }
     let unexplained = audit.unexplained();
     assert!(unexplained.is_empty(), "these never changed:\n{}", unexplained.join("\n"));
+}
+
+fn exercise_set_aside(cluster: &Cluster, audit: &mut Audit) {
+    let limit = json!({"pattern": "^amq\\.set-aside$", "definition": {"max-length": 20}});
+    assert_eq!(cluster.api(1).put("operator-policies/%2F/set-aside", &limit).status, 201);
+    let mut client = cluster.channel(1);
+    client.confirm_select(1).unwrap();
+    for _ in 0..4 {
+        client.publish(1, "", "undeclared", &Properties::persistent(), "early").unwrap();
+    }
+    client.collect_confirms(1, 4).unwrap();
+    audit.observe(cluster);
 }
 
 fn exercise_messaging(cluster: &Cluster, audit: &mut Audit) {

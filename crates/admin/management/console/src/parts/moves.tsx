@@ -101,7 +101,7 @@ function MoveDialog({ queue, ids, token, replay = false, onStart }: StartProps) 
         </strong>
         .{" "}
         {replay
-          ? "Each returns to the queue that dead-lettered it last. Other messages are skipped and stay here."
+          ? "Each returns to where it was dead-lettered or set aside last. Other messages are skipped and stay here."
           : "They go directly to the end of the destination queue."}
       </p>
       {!replay && <Destination source={queue} />}
