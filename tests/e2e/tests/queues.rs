@@ -616,3 +616,17 @@ fn all_properties_round_trip() {
     sort_headers(&mut message.properties);
     assert_eq!(message.properties, sent);
 }
+
+#[test]
+fn if_empty_protects_the_unacknowledged_messages_of_other_connections() {
+    let Some(broker) = Broker::start_local(NodeBuilder::new()) else { return };
+    for kind in ["classic", "quorum"] {
+        let mut holder = broker.channel();
+        holder.declare_queue(1, kind, DURABLE, &table! { "x-queue-type" => kind }).unwrap();
+        holder.publish_to_queue(1, kind, "job").unwrap();
+        holder.await_get_unacked(1, kind);
+        let error = broker.channel().delete_queue_if(1, kind, false, true).unwrap_err();
+        assert_eq!(error.reply().unwrap().0, 406);
+        assert_eq!(holder.delete_queue_if(1, kind, false, true).unwrap(), 0);
+    }
+}

@@ -25,7 +25,7 @@ use fixture::{Fixture, queue, until, with_argument};
 use gateway::deletion::delete_command;
 use model::id::ConnectionId;
 use queue_core::command::Detach;
-use queue_shard::command::{Batch, Command, DeleteConditions, DeleteResult};
+use queue_shard::command::{Batch, Command, DeleteConditions, DeleteResult, IfEmpty};
 use queue_shard::rpc::command::QueueCommand;
 use queue_shard::rpc::reply_to::ReplyTo;
 use queue_shard::rpc::response::Reply as QueueReply;
@@ -148,8 +148,11 @@ async fn declare_during_delete_creates_new_queue() {
     let state = fixture.running.node.router.state();
     let old = state.queue("/", "q").expect("the queue exists");
     // First step of a concurrent deletion: the shard drops the queue.
-    let delete =
-        QueueCommand::Delete(DeleteConditions { unused: true, empty: true, expired: false });
+    let delete = QueueCommand::Delete(DeleteConditions {
+        unused: true,
+        empty: IfEmpty::Yes,
+        expired: false,
+    });
     let deleted = fixture.running.node.shards.request(old.id, delete);
     assert!(matches!(deleted.await, Ok(QueueReply::Deleted(DeleteResult::Deleted(0)))));
 
@@ -168,8 +171,11 @@ async fn queue_being_deleted_is_not_found() {
     let mut client = fixture.client().await;
     client.declare(queue("q")).await;
     let id = fixture.queue_id("q").expect("the queue exists");
-    let delete =
-        QueueCommand::Delete(DeleteConditions { unused: false, empty: false, expired: false });
+    let delete = QueueCommand::Delete(DeleteConditions {
+        unused: false,
+        empty: IfEmpty::No,
+        expired: false,
+    });
     let deleted = fixture.running.node.shards.request(id, delete);
     deleted.await.expect("the shard replies");
     for request in [
@@ -287,7 +293,11 @@ async fn cancelled_no_ack_consumer_receives_assigned_messages() {
         cancel_second,
         Command::request(
             queue,
-            QueueCommand::Delete(DeleteConditions { unused: true, empty: true, expired: false }),
+            QueueCommand::Delete(DeleteConditions {
+                unused: true,
+                empty: IfEmpty::Yes,
+                expired: false,
+            }),
             reply_to,
         ),
         consume_third,

@@ -246,7 +246,7 @@ impl ClassicQueue {
     /// returns `true`.
     pub fn delete(&mut self, cx: &mut ShardContext, conditions: DeleteConditions) -> DeleteResult {
         // These messages are no longer ready, but clients have not received them.
-        if conditions.empty
+        if conditions.empty.tolerance().is_some()
             && (self.outgoing.has_retained() || self.outgoing.gets().next().is_some())
         {
             return DeleteResult::NotEmpty;
@@ -258,8 +258,10 @@ impl ClassicQueue {
         if conditions.expired && !self.state_machine.has_expired() {
             return DeleteResult::InUse;
         }
-        let command =
-            CoreCommand::Delete { if_unused: conditions.unused, if_empty: conditions.empty };
+        let command = CoreCommand::Delete {
+            if_unused: conditions.unused,
+            if_empty: conditions.empty.tolerance(),
+        };
         let ready = match self.apply(cx, command) {
             CoreReply::InUse => return DeleteResult::InUse,
             CoreReply::NotEmpty => return DeleteResult::NotEmpty,

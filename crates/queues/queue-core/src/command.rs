@@ -102,8 +102,8 @@ pub enum Command {
     Delete {
         /// Refuse if there are consumers.
         if_unused: bool,
-        /// Refuse if there are messages in any state.
-        if_empty: bool,
+        /// Refuse if there are messages in any state, except for this many unsettled ones.
+        if_empty: Option<u64>,
     },
     /// Replaces the effective arguments.
     Configure(Settings),

@@ -355,17 +355,38 @@ pub enum MoveStep {
 pub struct DeleteConditions {
     /// The queue has no consumers.
     pub unused: bool,
-    /// The queue is empty.
-    pub empty: bool,
+    pub empty: IfEmpty,
     /// The queue has been idle for longer than `x-expires`.
     pub expired: bool,
 }
 
+/// Whether a queue must be empty for its deletion. The first two variants encode like a `bool`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum IfEmpty {
+    #[default]
+    No,
+    Yes,
+    /// It may have this many unsettled messages, which the deleting connection has fetched. Needs
+    /// cluster version 2.
+    ExceptFetched(u64),
+}
+
+impl IfEmpty {
+    /// The number of unsettled messages that the queue may have; `None` if it need not be empty.
+    pub fn tolerance(self) -> Option<u64> {
+        match self {
+            Self::No => None,
+            Self::Yes => Some(0),
+            Self::ExceptFetched(count) => Some(count),
+        }
+    }
+}
+
 impl DeleteConditions {
     /// For auto-delete. Guards against a consumer that subscribed after the deletion was requested.
-    pub const UNUSED: Self = Self { unused: true, empty: false, expired: false };
+    pub const UNUSED: Self = Self { unused: true, empty: IfEmpty::No, expired: false };
     /// For queue expiry. Guards against any use after the deletion was requested.
-    pub const EXPIRED: Self = Self { unused: true, empty: false, expired: true };
+    pub const EXPIRED: Self = Self { unused: true, empty: IfEmpty::No, expired: true };
 }
 
 /// The result of [`QueueCommand::Delete`].

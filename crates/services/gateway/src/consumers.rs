@@ -111,6 +111,10 @@ impl Consumers {
         self.fetched.insert((queue, seq), channel);
     }
 
+    pub(crate) fn fetched_count(&self, queue: QueueId) -> u64 {
+        self.fetched.range((queue, Seq(0))..=(queue, Seq(u64::MAX))).count() as u64
+    }
+
     /// Forgets the fetched messages that `channel` gives up. Removes those from `unsettled` that a
     /// failure has requeued, and another channel has fetched since.
     pub(crate) fn release_fetched(&mut self, channel: ChannelId, unsettled: &mut Vec<Unsettled>) {

@@ -16,7 +16,7 @@ use metadata::command::Command;
 use metadata::objects::queue::{Location, Queue};
 use metadata::refusal::Refusal;
 use model::id::{NodeId, QueueId};
-use queue_shard::command::{Command as ShardCommand, DeleteConditions, DeleteResult};
+use queue_shard::command::{Command as ShardCommand, DeleteConditions, DeleteResult, IfEmpty};
 use queue_shard::rpc::command::QueueCommand;
 use queue_shard::rpc::response::Reply as QueueReply;
 use queue_shard::spec::journal_owner;
@@ -53,7 +53,13 @@ impl Gateway {
         if !if_empty && self.cx.replica_health.are_all_lost(&queue).await {
             return self.force_delete(&queue, 0).await;
         }
-        let conditions = DeleteConditions { unused: if_unused, empty: if_empty, expired: false };
+        // A client chooses to discard what it holds itself. aio-pika sets `if-empty` by default.
+        let empty = match self.consumers.fetched_count(queue.id) {
+            _ if !if_empty => IfEmpty::No,
+            count @ 1.. if self.cx.router.state().has_safeguards() => IfEmpty::ExceptFetched(count),
+            _ => IfEmpty::Yes,
+        };
+        let conditions = DeleteConditions { unused: if_unused, empty, expired: false };
         let preparation = self.prepare_removal(&queue).await?;
         // The removal from the metadata can overtake the queue's reply, so its count may not arrive.
         let last_count = match preparation {

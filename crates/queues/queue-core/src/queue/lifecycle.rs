@@ -61,15 +61,13 @@ impl Queue {
     pub(super) fn delete(
         &mut self,
         if_unused: bool,
-        if_empty: bool,
+        if_empty: Option<u64>,
         effects: &mut Vec<Effect>,
     ) -> Reply {
         let count = self.ready.len() + self.delayed.len();
-        let may_return = match self.settings.safeguards {
-            Some(_) => self.unsettled_count > 0,
-            None => !self.acquired.is_empty(),
-        };
-        if if_empty && (count > 0 || may_return || !self.dead_letters.is_empty()) {
+        let may_return = !self.acquired.is_empty()
+            || (self.settings.safeguards.is_some() && Some(self.unsettled_count) > if_empty);
+        if if_empty.is_some() && (count > 0 || may_return || !self.dead_letters.is_empty()) {
             return Reply::NotEmpty;
         }
         if if_unused && self.consumers.live_count() > 0 {

@@ -76,7 +76,7 @@ fn queue_with_an_acquired_message_is_neither_empty_nor_idle() {
         let mut fixture = Fixture::new(Settings { expires: Some(Millis(100)), ..settings });
         fixture.publish();
         assert!(acquire(&mut fixture, 1));
-        fixture.apply(Command::Delete { if_unused: false, if_empty: true });
+        fixture.apply(Command::Delete { if_unused: false, if_empty: Some(0) });
         assert_eq!(fixture.reply, Reply::NotEmpty);
         assert_eq!(fixture.advance(1_000), []);
         fixture.apply(Command::RemoveAcquired { seq: Seq(1) });

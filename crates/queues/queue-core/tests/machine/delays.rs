@@ -156,7 +156,7 @@ fn purge_and_delete_include_delayed_messages() {
     fixture.consume_prefetch(1, 2);
     fixture.settle(1, 2, Outcome::Return);
     fixture.cancel(1);
-    let if_empty = Command::Delete { if_unused: false, if_empty: true };
+    let if_empty = Command::Delete { if_unused: false, if_empty: Some(0) };
     let purged = fixture.apply(Command::Purge);
     let unsettled = fixture.queue.unsettled_count();
     assert_eq!((fixture.reply, unsettled), (Reply::Count(2), 2));
@@ -164,7 +164,7 @@ fn purge_and_delete_include_delayed_messages() {
     fixture.settle_range(1, 1, 3, Outcome::Return);
     fixture.apply(if_empty);
     assert_eq!(fixture.reply, Reply::NotEmpty);
-    fixture.apply(Command::Delete { if_unused: true, if_empty: false });
+    fixture.apply(Command::Delete { if_unused: true, if_empty: None });
     assert_eq!((fixture.reply, fixture.queue.delayed_count()), (Reply::Count(2), 0));
     assert_eq!(fixture.queue.next_deadline(), None);
 }

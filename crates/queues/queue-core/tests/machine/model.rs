@@ -558,7 +558,7 @@ impl Model {
                 }
                 Reply::Count(seqs.len() as u64)
             }
-            Command::Delete { if_unused, if_empty } => self.delete(if_unused, if_empty),
+            Command::Delete { if_unused, if_empty } => self.delete(if_unused, if_empty.is_some()),
             Command::Configure(settings) => {
                 if settings.expires != self.settings.expires {
                     self.mark_used();

@@ -270,7 +270,9 @@ impl Harness {
                 Command::AckDeadLetter { seq }
             }
             Step::Purge => Command::Purge,
-            Step::Delete { if_unused, if_empty } => Command::Delete { if_unused, if_empty },
+            Step::Delete { if_unused, if_empty } => {
+                Command::Delete { if_unused, if_empty: if_empty.then_some(0) }
+            }
             Step::Configure(settings) => Command::Configure(settings),
             Step::Touch => Command::Touch,
             Step::Tick => Command::Tick,
@@ -503,7 +505,7 @@ fn exercise(mut queue: Queue) {
     }
     apply(u64::MAX - 1, Command::Tick);
     apply(u64::MAX - 1, Command::Purge);
-    apply(u64::MAX - 1, Command::Delete { if_unused: false, if_empty: false });
+    apply(u64::MAX - 1, Command::Delete { if_unused: false, if_empty: None });
 }
 
 fn check(settings: Settings, steps: Vec<Step>) {

@@ -223,7 +223,7 @@ fn delete_does_not_dead_letter() {
     let mut fixture = Fixture::new(Settings { dead_letter: true, ..classic() });
     fixture.publish_many(3);
     fixture.consume_prefetch(1, 1);
-    let effects = fixture.apply(Command::Delete { if_unused: false, if_empty: false });
+    let effects = fixture.apply(Command::Delete { if_unused: false, if_empty: None });
     assert_eq!(effects, [Effect::ConsumerCancelled { consumer: ConsumerId(1) }]);
 }
 

@@ -847,7 +847,8 @@ fn purge_keeps_unsettled_messages() {
 #[test]
 fn delete_reports_failed_condition() {
     let mut fixture = Fixture::new(classic());
-    let delete = |if_unused, if_empty| Command::Delete { if_unused, if_empty };
+    let delete =
+        |if_unused, if_empty: bool| Command::Delete { if_unused, if_empty: if_empty.then_some(0) };
     fixture.consume_prefetch(1, 1);
     fixture.publish_many(3);
     assert_eq!(fixture.apply(delete(true, false)), []);
@@ -869,7 +870,7 @@ fn unsettled_messages_and_cancelled_consumers_do_not_prevent_deletion() {
     fixture.publish();
     fixture.consume(subscription(1));
     fixture.cancel(1);
-    assert_eq!(fixture.apply(Command::Delete { if_unused: true, if_empty: true }), []);
+    assert_eq!(fixture.apply(Command::Delete { if_unused: true, if_empty: Some(0) }), []);
     assert_eq!(fixture.reply, Reply::Count(0));
     assert_eq!(fixture.settle(1, 1, Outcome::Return), [], "late settlements are ignored");
     assert_eq!(fixture.counts(), (0, 0));

@@ -123,7 +123,7 @@ fn if_empty_refuses_while_a_message_is_unsettled() {
         let mut fixture = Fixture::new(guarded(settings, Safeguards::default()));
         fixture.consume_prefetch(1, 1);
         fixture.publish();
-        let delete = Command::Delete { if_unused: false, if_empty: true };
+        let delete = Command::Delete { if_unused: false, if_empty: Some(0) };
         fixture.apply(delete.clone());
         assert_eq!(fixture.reply, Reply::NotEmpty);
         fixture.settle(1, 1, Outcome::Accept);
@@ -198,4 +198,16 @@ fn only_the_last_replies_are_kept() {
         fixture.enqueue(None, 10, REPLY, None);
     }
     assert_eq!(fixture.counts(), (1_000, 0));
+}
+
+#[test]
+fn if_empty_tolerates_only_the_messages_of_the_client_that_deletes() {
+    for (own, reply) in [(1, Reply::NotEmpty), (2, Reply::Count(0))] {
+        let mut fixture = Fixture::new(guarded(classic(), Safeguards::default()));
+        fixture.publish_many(2);
+        fixture.get();
+        fixture.get();
+        fixture.apply(Command::Delete { if_unused: false, if_empty: Some(own) });
+        assert_eq!(fixture.reply, reply);
+    }
 }

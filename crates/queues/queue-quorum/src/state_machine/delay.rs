@@ -331,7 +331,7 @@ impl MessageStore for DelayStore {
         conditions: DeleteConditions,
         _: &[ConsumerId],
     ) -> DeleteResult {
-        if conditions.empty && self.pending.len() > 0 {
+        if conditions.empty.tolerance().is_some() && self.pending.len() > 0 {
             return DeleteResult::NotEmpty;
         }
         DeleteResult::Deleted(self.discard_pending(cx, DiscardReason::QueueDeleted).len())

@@ -293,7 +293,10 @@ impl MessageStore for QueueStore {
         conditions: DeleteConditions,
         _: &[ConsumerId],
     ) -> DeleteResult {
-        let delete = Command::Delete { if_unused: conditions.unused, if_empty: conditions.empty };
+        let delete = Command::Delete {
+            if_unused: conditions.unused,
+            if_empty: conditions.empty.tolerance(),
+        };
         match self.run(cx, delete) {
             CoreReply::Count(count) => DeleteResult::Deleted(count),
             CoreReply::InUse => DeleteResult::InUse,

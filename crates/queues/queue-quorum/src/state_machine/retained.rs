@@ -219,7 +219,7 @@ impl MessageStore for RetainedStore {
         _: &[ConsumerId],
     ) -> DeleteResult {
         match self.message_count() {
-            1.. if conditions.empty => DeleteResult::NotEmpty,
+            1.. if conditions.empty.tolerance().is_some() => DeleteResult::NotEmpty,
             count => DeleteResult::Deleted(count),
         }
     }

@@ -156,7 +156,7 @@ impl MessageStore for StreamStore {
         conditions: DeleteConditions,
         consumers: &[ConsumerId],
     ) -> DeleteResult {
-        if conditions.empty && self.message_count() > 0 {
+        if conditions.empty.tolerance().is_some() && self.message_count() > 0 {
             return DeleteResult::NotEmpty;
         }
         if conditions.unused && !consumers.is_empty() {

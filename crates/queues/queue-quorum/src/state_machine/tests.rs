@@ -4,7 +4,7 @@ use bytes::BytesMut;
 use client_api::request::{Flow, Outcome};
 use model::message::Message;
 use model::time::Millis;
-use queue_shard::command::{MoveCommand, MoveStep, Settlement};
+use queue_shard::command::{IfEmpty, MoveCommand, MoveStep, Settlement};
 use queue_shard::rpc::command::{AckMode, Admission};
 use queue_shard::rpc::version::{INITIAL, LATEST};
 
@@ -379,7 +379,7 @@ fn deletion_survives_snapshot() {
         "a declare must create a new queue"
     );
     assert_eq!(reply(fixture.apply_next(A, &[consume(A, 2, 1)])), "Consumed(NoQueue)");
-    let conditions = DeleteConditions { unused: true, empty: true, expired: true };
+    let conditions = DeleteConditions { unused: true, empty: IfEmpty::Yes, expired: true };
     assert_eq!(
         reply(fixture.apply_next(A, &[QueueCommand::Delete(conditions)])),
         "Deleted(Deleted(0))"
@@ -472,8 +472,10 @@ fn duplicate_of_a_refused_delete_does_not_delete() {
             _ => None,
         })
     };
-    let delete =
-        [QueueCommand::Delete(DeleteConditions { empty: true, ..DeleteConditions::default() })];
+    let delete = [QueueCommand::Delete(DeleteConditions {
+        empty: IfEmpty::Yes,
+        ..DeleteConditions::default()
+    })];
     let first = reply(fixture.apply_next(A, &delete));
     assert!(matches!(first, Some(Reply::Deleted(DeleteResult::NotEmpty))), "{first:?}");
     fixture.apply_next(B, &[QueueCommand::Purge]);
@@ -587,7 +589,8 @@ fn a_queue_with_pending_dead_letters_is_not_empty() {
     });
     fixture.apply_next(A, &[publish()]);
     assert_eq!(fixture.machine.queue().unwrap().dead_letter_count(), 1);
-    let delete = QueueCommand::Delete(DeleteConditions { empty: true, ..Default::default() });
+    let delete =
+        QueueCommand::Delete(DeleteConditions { empty: IfEmpty::Yes, ..Default::default() });
     fixture.apply_next(A, &[delete]);
     assert!(!fixture.machine.is_deleted);
 }

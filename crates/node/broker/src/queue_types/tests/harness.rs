@@ -34,7 +34,7 @@ use queue_shard::body_cache::MemoryUsage;
 use queue_shard::cluster_status::ClusterStatus;
 use queue_shard::command::{
     Batch, Command, ConfirmTarget, ConsumeRequest, ConsumeResult, Content, DeleteConditions,
-    DeleteResult, Enqueue, QueueOp, Settlement, ShardEvent,
+    DeleteResult, Enqueue, IfEmpty, QueueOp, Settlement, ShardEvent,
 };
 use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
 use queue_shard::context::{ShardConfig, ShardContext};
@@ -976,7 +976,11 @@ impl TestClient {
         if_unused: bool,
         if_empty: bool,
     ) -> DeleteResult {
-        let conditions = DeleteConditions { unused: if_unused, empty: if_empty, expired: false };
+        let conditions = DeleteConditions {
+            unused: if_unused,
+            empty: if if_empty { IfEmpty::Yes } else { IfEmpty::No },
+            expired: false,
+        };
         match self.call(queue, QueueCommand::Delete(conditions)).await {
             Reply::Deleted(result) => result,
             other => panic!("{other:?}"),

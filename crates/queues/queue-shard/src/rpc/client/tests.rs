@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 
 use super::failover::{PairFailover, RESUBSCRIPTION_TIME};
 use super::*;
-use crate::command::{DeleteConditions, DeleteResult, QueueCounts};
+use crate::command::{DeleteConditions, DeleteResult, IfEmpty, QueueCounts};
 use crate::connection_handle::InFlightBytes;
 use crate::event_sink::EventSink;
 use crate::rpc::command::{Admission, PublishedMessage};
@@ -446,7 +446,7 @@ async fn lost_grants_are_returned_after_attach() {
 #[test]
 fn delete_is_retried_after_lost_reply() {
     let mut fixture = Fixture::new();
-    let conditions = DeleteConditions { empty: true, ..DeleteConditions::default() };
+    let conditions = DeleteConditions { empty: IfEmpty::Yes, ..DeleteConditions::default() };
     let mut deleted = fixture.request(QueueCommand::Delete(conditions));
     fixture.receive(response(2, Vec::new()));
     fixture.set_leader(NOW, Some(NEXT_LEADER));
@@ -834,7 +834,7 @@ fn requests_that_depend_on_consumers_wait_for_resubscriptions() {
 fn abandoned_deletion_is_not_held_with_the_publishes() {
     let mut fixture = Fixture::new();
     fixture.publish(1);
-    let conditions = DeleteConditions { empty: true, ..DeleteConditions::default() };
+    let conditions = DeleteConditions { empty: IfEmpty::Yes, ..DeleteConditions::default() };
     drop(fixture.request(QueueCommand::Delete(conditions)));
     fixture.client.set_send_window(0);
     let mut pending = fixture.client.resend_buffer.pending();

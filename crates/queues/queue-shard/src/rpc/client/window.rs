@@ -52,7 +52,7 @@ impl QueueClient {
         let unsent = self.resend_buffer.items_from(first);
         unsent.sort_by_key(|pending| match &pending.command {
             // It would take the queue for empty, and drop the publishes.
-            QueueCommand::Delete(conditions) => conditions.empty,
+            QueueCommand::Delete(conditions) => conditions.empty.tolerance().is_some(),
             command => command.is_publish(),
         });
         let mut numbered = (first..).zip(unsent.iter());

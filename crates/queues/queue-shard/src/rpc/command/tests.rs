@@ -8,6 +8,7 @@ use proptest::prelude::*;
 use queue_core::effect::DeadLetterReason;
 
 use super::*;
+use crate::command::IfEmpty;
 use crate::command::MoveStep;
 use crate::rpc::golden;
 use crate::rpc::version::LATEST;
@@ -82,7 +83,7 @@ fn sample_commands() -> Vec<QueueCommand> {
         QueueCommand::Get { connection: ConnectionId(2), acks: AckMode::Node, max_bytes: u64::MAX },
         QueueCommand::Count,
         QueueCommand::Purge,
-        QueueCommand::Delete(DeleteConditions { unused: true, empty: false, expired: true }),
+        QueueCommand::Delete(DeleteConditions { unused: true, empty: IfEmpty::No, expired: true }),
         QueueCommand::Hello,
         QueueCommand::Attach {
             consumers: vec![ConsumerId(3), ConsumerId(4)],
@@ -288,6 +289,8 @@ fn commands_match_golden() {
         admission: Admission::MovedIfRoom,
         message: golden::sample_message(),
     }));
+    let empty = IfEmpty::ExceptFetched(2);
+    commands.push(C::Delete(DeleteConditions { empty, ..DeleteConditions::default() }));
     // `Invalid` has no encoding of its own.
     golden::assert_covers! { commands;
         C::Publish(..), C::Settle { .. }, C::Sent { .. }, C::Limit { .. }, C::Grant { .. },
