@@ -501,3 +501,41 @@ fn setting_a_policy_names_the_queues_that_it_skips() {
     let text = warning(r#"{"delivery-limit": 3, "dead-letter-exchange": "dlx"}"#);
     assert!(text.contains("'jobs-") && text.contains("set aside"), "{text}");
 }
+
+#[tokio::test]
+async fn a_shared_subscription_hands_over_its_messages_when_its_last_session_expires() {
+    let builder = ClusterBuilder::new().size(1).listeners(&["mqtt"]);
+    let cluster = builder.set("mqtt.max_session_expiry", "\"4s\"").start();
+    let options = |client_id| mqtt::Options::new(cluster.listener(0, "mqtt"), client_id);
+    let mut worker = options("worker").session(u32::MAX).connect().await.unwrap();
+    worker.subscribe("$share/g/jobs", QoS::AtLeastOnce).await.unwrap();
+    let mut office = options("office").connect().await.unwrap();
+    office.publish(mqtt::message("jobs", "job", QoS::AtLeastOnce)).await.unwrap();
+    worker.next_message().await.unwrap();
+    drop(worker);
+    let api = cluster.api(0);
+    await_stored(&api, &["job session_expired mqtt-shared-g/jobs"]);
+    until("the group ends", || api.get("queues/%2F/mqtt-shared-g%2Fjobs").status == 404);
+}
+
+#[test]
+fn a_replay_of_delayed_messages_waits_for_room_in_their_target() {
+    let cluster = ClusterBuilder::new().size(1).start();
+    let (api, mut client) = (cluster.api(0), confirming(&cluster, 0));
+    let delayed = json!({"type": "x-delayed-message", "arguments": {"x-delayed-type": "fanout"}});
+    assert_eq!(api.put("exchanges/%2F/later", &delayed).status, 201);
+    let properties = Properties::with_headers(table! { "x-delay" => 1 });
+    client.publish(1, "later", "", &properties, "due").unwrap();
+    client.collect_confirms(1, 1).unwrap();
+    await_stored(&api, &["due delayed_unroutable later"]);
+    declare_with(&mut client, "q", &table! { "x-max-length" => 1 }, "live");
+    client.bind(1, "q", "later", "", &table! {}).unwrap();
+    run_move(&api, json!({"replay": true}));
+    until("the target refuses the message", || {
+        api.get_json("discards/%2F?queue=q")["series"].as_array().is_some_and(|it| !it.is_empty())
+            || cluster.queue_info(0, "amq.delayed.later")["messages_dlx"] == 1
+    });
+    for body in ["live", "due"] {
+        assert_eq!(client.await_get(1, "q").text(), body);
+    }
+}

@@ -51,7 +51,6 @@ use crate::context::ShardContext;
 use crate::discards::DiscardReason;
 use crate::inbox::Inbox;
 use crate::memory::PoolKind;
-use crate::rpc::command::Admission;
 use crate::settings::TypeSettings;
 use crate::spec::QueueSpec;
 use crate::view::MessageTotals;
@@ -849,7 +848,7 @@ fn publish(
         priority: routed.options.priority,
         ttl: routed.options.ttl,
         restored: None,
-        admission: Admission::Normal,
+        admission: routed.admission,
         confirm_target: ConfirmTarget::Forwarder(Box::new(receipt)),
     };
     cx.shards.post(target, Batch::single(Command::Publish(enqueue)));

@@ -12,16 +12,12 @@ use metadata::refusal::Refusal;
 use metadata::routes::targets::Target;
 use model::flow::FlowReason;
 use model::set_aside::Reason;
-use model::time::Millis;
 use queue_shard::cc_bcc;
 use queue_shard::router::DeliveryOptions;
 
 use crate::context::GatewayContext;
 use crate::publish::ConfirmMode;
 use crate::{Gateway, VhostSession, reply_to};
-
-/// No requester waits longer for its reply.
-const REPLY_TTL: Millis = Millis(3_600_000);
 
 impl GatewayContext {
     /// Declares the store of `vhost` unless it exists. Limits on declarations do not apply, because
@@ -98,10 +94,7 @@ impl Gateway {
         };
         let label = Label { reason, source: publish.message.routing_key(), owner: None };
         let message = label.attach(&cc_bcc::strip_bcc(publish.message.clone()));
-        let limit = (reason == Reason::UnclaimedReply).then_some(REPLY_TTL);
-        let options =
-            DeliveryOptions { ttl: options.ttl.into_iter().chain(limit).min(), ..*options };
         let confirm_target = self.confirm_target(mode, 1, true);
-        self.outbox.stage_enqueues(&session.state, message, &options, &[store], confirm_target);
+        self.outbox.stage_enqueues(&session.state, message, options, &[store], confirm_target);
     }
 }

@@ -10,6 +10,7 @@ use admin_api::set_aside;
 use amqp_codec::set_aside::Label;
 use auth::Principal;
 use metadata::access::Access;
+use metadata::objects::binding::Destination;
 use metadata::objects::queue::{Queue, QueueKind};
 use metadata::refusal::Refusal;
 use metadata::state::State;
@@ -187,6 +188,17 @@ impl Plan {
             None => skipped.queue_deleted += 1,
             // Its delay is negative now, so the exchange routes it at once.
             Some(target) if is_delayed => return copy(target, None),
+            // The session would discard a message to which it has not subscribed again.
+            Some(_)
+                if label.is_some()
+                    && model::mqtt::is_subscription_queue(name)
+                    && state
+                        .bindings_to(vhost, &Destination::Queue(name.into()))
+                        .next()
+                        .is_none() =>
+            {
+                skipped.queue_deleted += 1;
+            }
             Some(target) if target.id == self.source.id => skipped.same_queue += 1,
             Some(target)
                 if has_new_owner

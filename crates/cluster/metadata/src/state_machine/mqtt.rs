@@ -184,9 +184,22 @@ impl State {
         if let Destination::Queue(name) = &membership.destination
             && self.bindings_to(&membership.vhost, &membership.destination).next().is_none()
             && let Some(queue) = self.queue(&membership.vhost, name).cloned()
+            && !self.expires_with_member(&queue, membership)
         {
             self.drop_queue(&queue, out);
         }
+    }
+
+    /// Whether the session of `membership` ends at the node's maximum expiry, which is also that of
+    /// its `group`. The group is then left to expire too, so that it sets its messages aside.
+    fn expires_with_member(&self, group: &Queue, membership: &Binding) -> bool {
+        let expiry = |queue: &Queue| crate::arguments::integer(&queue.arguments, "x-expires");
+        let member = membership.member_queue().and_then(|name| self.queue(&group.vhost, &name));
+        self.has_safeguards()
+            && member.is_some_and(|member| {
+                self.is_session_offline(member.id)
+                    && expiry(member).is_some_and(|own| Some(own) == expiry(group))
+            })
     }
 }
 

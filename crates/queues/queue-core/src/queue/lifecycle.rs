@@ -151,12 +151,15 @@ impl Queue {
     }
 
     /// Whether the queue has no consumers, no pending dead letters, no acquired messages and, for a
-    /// quorum queue, no unsettled messages.
+    /// quorum queue or one whose expiry is imposed, no unsettled messages.
     fn is_unused(&self) -> bool {
         self.dead_letters.is_empty()
             && self.acquired.is_empty()
             && match self.settings.semantics {
-                Semantics::Classic => self.consumers.live_count() == 0,
+                Semantics::Classic => {
+                    let must_keep = self.settings.safeguards.is_some_and(|it| it.is_expiry_imposed);
+                    self.consumers.live_count() == 0 && !(must_keep && self.unsettled_count > 0)
+                }
                 Semantics::Quorum => self.consumers.is_empty() && self.unsettled_gets.is_empty(),
             }
     }

@@ -11,11 +11,8 @@ use crate::command::Reply;
 use crate::effect::{DeadLetterReason, Effect};
 use crate::message::Message;
 
-// Quorum queues replay their logs with these limits, so a change needs a new cluster version.
-
-/// Replies are kept only to explain a lost one, which a recent few do.
-const MAX_REPLIES: u64 = 1_000;
-/// Bounds the work of one tick.
+/// Bounds the work of one tick. Quorum queues replay their logs with it, so a change needs a new
+/// cluster version.
 const MAX_EVACUATED_AT_ONCE: usize = 4096;
 
 impl Queue {
@@ -74,18 +71,14 @@ impl Queue {
         if has_source {
             return (!fits(self, len, bytes, 3)).then_some(Reply::Rejected);
         }
-        let is_reply = incoming.priority == REPLY_PRIORITY;
         while fits(self, 0, 0, 1) {
-            let is_full = |(priority, count)| priority == REPLY_PRIORITY && count >= MAX_REPLIES;
-            if fits(self, self.ready.len() - len, self.ready.bytes() - bytes, 1)
-                && !(is_reply && self.ready_by_priority().any(is_full))
-            {
+            if fits(self, self.ready.len() - len, self.ready.bytes() - bytes, 1) {
                 return None;
             }
             let Some(evicted) = self.ready.evict(incoming.priority) else { break };
             self.discard(evicted, DeadLetterReason::MaxLen, effects);
         }
-        if !is_reply {
+        if incoming.priority != REPLY_PRIORITY {
             return Some(Reply::Rejected);
         }
         self.on_entered(incoming.seq);

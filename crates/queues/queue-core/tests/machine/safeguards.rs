@@ -101,6 +101,9 @@ fn a_queue_that_expires_by_a_default_hands_over_its_messages_first() {
         let safeguards = Safeguards { is_expiry_imposed: true, ..Safeguards::default() };
         let mut fixture = Fixture::new(guarded(settings, safeguards));
         fixture.publish();
+        fixture.get();
+        assert_eq!(fixture.advance(500), [], "the message may still come back");
+        fixture.settle_command(None, 1, 1, Outcome::Return, false);
         assert_eq!(fixture.advance(2_000), [dead_lettered(1, DeadLetterReason::Expired)]);
         fixture.publish();
         fixture.apply(Command::AckDeadLetter { seq: Seq(1) });
@@ -189,15 +192,6 @@ fn messages_without_a_source_never_take_the_room_of_the_others() {
         }
         assert_eq!(fixture.queue.ready_bytes(), 800);
     }
-}
-
-#[test]
-fn only_the_last_replies_are_kept() {
-    let mut fixture = store(1_000_000);
-    for _ in 0..3_000 {
-        fixture.enqueue(None, 10, REPLY, None);
-    }
-    assert_eq!(fixture.counts(), (1_000, 0));
 }
 
 #[test]

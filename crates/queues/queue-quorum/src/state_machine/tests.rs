@@ -566,8 +566,10 @@ fn delete_is_ordered_with_publishes() {
     let mut fixture = Fixture::new();
     let delete =
         |empty| QueueCommand::Delete(DeleteConditions { empty, ..DeleteConditions::default() });
-    let outputs =
-        fixture.apply_next(A, &[publish(), delete(true), publish(), delete(false), publish()]);
+    let outputs = fixture.apply_next(
+        A,
+        &[publish(), delete(IfEmpty::Yes), publish(), delete(IfEmpty::No), publish()],
+    );
     let seen = outputs.iter().filter_map(|output| match output {
         Output::Stored { seq, .. } => Some(format!("stored {}", seq.0)),
         Output::Reply { number, reply, .. } => Some(format!("{number}: {reply:?}")),

@@ -2,6 +2,8 @@
 
 use std::sync::{Arc, Weak};
 
+use amqp_codec::delay::DelayRequest;
+use amqp_codec::properties::MessageHeaders as _;
 use metadata::effective::QueueSettings;
 use metadata::objects::Name;
 use metadata::routes::VhostRoutes;
@@ -17,6 +19,7 @@ use crate::context::ShardContext;
 use crate::dead_letter::{self, DeathInfo};
 use crate::discards::DiscardReason;
 use crate::router::{DeliveryOptions, Router};
+use crate::rpc::command::Admission;
 use crate::spec::{DeadLetterTarget, QueueSpec};
 
 /// Maximum copies of one message in one round of a fan-out loop; see [`exceeds_loop_copy_limit`].
@@ -42,6 +45,7 @@ pub(super) struct RoutedLetter {
     pub(super) routing_steps: usize,
     pub(super) content: Content,
     pub(super) options: DeliveryOptions,
+    pub(super) admission: Admission,
     pub(super) targets: Vec<QueueId>,
     /// The exchanges that have routed it, if its virtual host has a [tap](crate::taps).
     pub(super) exchanges: Option<Vec<Name>>,
@@ -89,6 +93,7 @@ impl RoutedLetter {
             routing_steps,
             exchanges: set.exchanges,
             options: Router::delivery_options(&dead.message),
+            admission: Admission::Normal,
             content: Content::for_targets(dead.message, targets.len()),
             discard_reason: if visited > 0 {
                 DiscardReason::DeadLetterCycle
@@ -152,6 +157,10 @@ impl RoutedLetter {
         message: &Message,
         mut set: RouteSet,
     ) -> Self {
+        // Only a replay from the store enters a delay queue without a delay. Like any move, it must
+        // not overflow its targets.
+        let is_replayed = message.headers().and_then(DelayRequest::parse).is_none()
+            && cx.router.state().has_safeguards();
         let due = dead_letter::build_due_message(message);
         let (matched, routing_steps) =
             cx.router.dead_letter_targets(&spec.vhost, exchange, &due, &mut set);
@@ -160,6 +169,7 @@ impl RoutedLetter {
             routing_steps,
             exchanges: set.exchanges,
             options: Router::delivery_options(&due.message),
+            admission: if is_replayed { Admission::MovedIfRoom } else { Admission::Normal },
             content: Content::for_targets(due.message, matched.len()),
             discard_reason: DiscardReason::DelayedUnroutable,
             targets: matched.into_iter().map(|(id, _)| id).collect(),

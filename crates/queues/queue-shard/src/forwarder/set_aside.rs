@@ -13,7 +13,8 @@ use crate::command::Content;
 use crate::context::{ReaperRequest, ShardContext};
 use crate::dead_letter::{self, DeathInfo};
 use crate::discards::DiscardReason;
-use crate::router::{DeliveryOptions, Router};
+use crate::router::DeliveryOptions;
+use crate::rpc::command::Admission;
 use crate::settings::TypeSettings;
 use crate::spec::QueueSpec;
 
@@ -109,7 +110,9 @@ impl RoutedLetter {
         Self {
             letter,
             routing_steps: 0,
-            options: DeliveryOptions { persistent: true, ..Router::delivery_options(&labelled) },
+            // The expiration of a delayed message starts only in its target.
+            options: DeliveryOptions { persistent: true, ..DeliveryOptions::default() },
+            admission: Admission::Normal,
             content: Content::Owned(labelled),
             targets: state.set_aside_store(&spec.vhost).map(|store| store.id).into_iter().collect(),
             exchanges: None,
