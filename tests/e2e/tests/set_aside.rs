@@ -3,7 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use e2e::client::Client;
-use e2e::client::topology::DURABLE;
+use e2e::client::topology::{DURABLE, EXCLUSIVE};
 use e2e::cluster::{Cluster, ClusterBuilder, quorum_arguments};
 use e2e::codec::Table;
 use e2e::content::Properties;
@@ -118,7 +118,7 @@ fn a_publish_to_a_missing_queue_is_kept_only_if_its_publisher_relies_on_that() {
     let cluster = ClusterBuilder::new().size(1).start();
     let (mut client, unmarked) = (confirming(&cluster, 0), Properties::default());
     let mut requester = cluster.channel(0);
-    requester.declare_queue(1, "replies", e2e::client::topology::EXCLUSIVE, &table! {}).unwrap();
+    requester.declare_queue(1, "replies", EXCLUSIVE, &table! {}).unwrap();
     requester.close().unwrap();
     until("the queue is gone", || cluster.api(0).get("queues/%2F/replies").status == 404);
 
@@ -459,7 +459,10 @@ fn a_store_is_reported_unless_it_has_only_replies_and_is_not_listed() {
     for _ in 0..2 {
         assert!(publish(&mut client, "missing", &Properties::default(), "early"));
     }
-    assert_eq!((&*problems(&api)[0], &*metrics()), ("set_aside_store_full -", "3 1"));
+    assert_eq!(
+        (&*problems(&api)[0], &*metrics()),
+        ("set_aside_store_full 19 discarded so far", "3 1")
+    );
     ctl(&api, &["purge_queue", "amq.set-aside"]);
     assert_eq!(problems(&api), [""; 0]);
 }
@@ -538,4 +541,54 @@ fn a_replay_of_delayed_messages_waits_for_room_in_their_target() {
     for body in ["live", "due"] {
         assert_eq!(client.await_get(1, "q").text(), body);
     }
+}
+
+#[tokio::test]
+async fn a_replay_waits_until_the_session_has_subscribed_to_the_topic() {
+    let builder = ClusterBuilder::new().size(1).listeners(&["mqtt"]);
+    let cluster = builder.set("mqtt.max_session_expiry", "\"3s\"").start();
+    let options = |client_id| mqtt::Options::new(cluster.listener(0, "mqtt"), client_id);
+    let mut device = options("device").session(u32::MAX).connect().await.unwrap();
+    device.subscribe("jobs/+", QoS::AtLeastOnce).await.unwrap();
+    let mut office = options("office").connect().await.unwrap();
+    office.publish(mqtt::message("jobs/1.5", "job", QoS::AtLeastOnce)).await.unwrap();
+    device.next_message().await.unwrap();
+    drop(device);
+    let api = cluster.api(0);
+    let queue = "queues/%2F/mqtt-subscription-deviceqos1";
+    until("the session expires", || api.get(queue).status == 404);
+
+    let mut device = options("device").session(u32::MAX).connect().await.unwrap();
+    for (filter, moved) in [("news", 0), ("jobs/+", 1)] {
+        device.subscribe(filter, QoS::AtLeastOnce).await.unwrap();
+        assert_eq!(run_move(&api, json!({"replay": true}))["moved"], moved, "{filter}");
+    }
+    assert_eq!(device.next_message().await.unwrap().payload, "job");
+}
+
+#[test]
+fn what_looked_like_a_reply_is_reported_once_its_queue_exists() {
+    let cluster = ClusterBuilder::new().size(1).start();
+    let (api, mut client) = (cluster.api(0), confirming(&cluster, 0));
+    let traced = Properties { correlation_id: Some("7".into()), ..Properties::default() };
+    assert!(publish(&mut client, "late", &traced, "job"));
+    assert_eq!(problems(&api), [""; 0]);
+    let limit = json!({"pattern": "^amq\\.set-aside$", "definition": {"max-length": 2}});
+    let loss = api.put("loss/operator-policies/%2F/small", &limit).json();
+    assert_eq!(loss["queues"][0]["may_lose_more"], true);
+    client.declare_queue(1, "late", DURABLE, &table! {}).unwrap();
+    assert_eq!(problems(&api), ["messages_set_aside 1 for 'late' (unclaimed_reply)"]);
+}
+
+#[test]
+fn the_messages_of_an_exclusive_queue_stay_private_after_its_end() {
+    let cluster = ClusterBuilder::new().size(1).start();
+    let (api, mut client) = (cluster.api(0), confirming(&cluster, 0));
+    let arguments = table! { "x-dead-letter-exchange" => "missing", "x-message-ttl" => 0 };
+    client.declare_queue(1, "ann.own", EXCLUSIVE, &arguments).unwrap();
+    assert!(publish(&mut client, "ann.own", &Properties::persistent(), "secret"));
+    await_stored(&api, &["secret dead_letter_unroutable ann.own"]);
+    drop(client);
+    until("the queue ends", || api.get("queues/%2F/ann.own").status == 404);
+    assert_eq!(stored(&add_user(&api, "ann")).len(), 0);
 }

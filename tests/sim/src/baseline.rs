@@ -41,6 +41,10 @@ async fn remove_leftovers(node: usize) -> Result<()> {
         let path = format!("queues/%2F/{}{suffix}", queue["name"].as_str().unwrap_or_default());
         http::request(node, "DELETE", &path, &Value::Null).await?;
     }
+    purge_store(node).await
+}
+
+pub(crate) async fn purge_store(node: usize) -> Result<()> {
     if has_store(node).await? {
         http::request(node, "DELETE", &format!("queues/%2F/{STORE}/contents"), &Value::Null)
             .await?;

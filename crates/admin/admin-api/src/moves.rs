@@ -101,7 +101,8 @@ pub struct SkipReasons {
     pub not_ready: u64,
     /// Replay only: the message has no `x-death` header, or a publisher supplied it.
     pub not_dead_lettered: u64,
-    /// Replay only: the queue or delayed exchange that the message came from does not exist.
+    /// Replay only: the queue or delayed exchange that the message came from does not exist, or its
+    /// MQTT session has not subscribed to it.
     pub queue_deleted: u64,
     /// Replay only: the source itself dead-lettered the message.
     pub same_queue: u64,

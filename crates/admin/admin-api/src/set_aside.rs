@@ -35,8 +35,10 @@ pub async fn retain_readable(
         let key = (reason == Reason::DelayedUnroutable).then(|| entry.message.routing_key());
         let may_read = |access: &Access| match key {
             Some(key) => access.check_exchange_message(state, source, key).is_ok(),
-            // Another user may have the client ID by now.
-            None if parse_session_queue(source).is_some() => owner == Some(&access.identity()),
+            // Another user may have the client ID or the name by now.
+            None if owner.is_some() || parse_session_queue(source).is_some() => {
+                owner == Some(&access.identity())
+            }
             None if state.queue(&access.vhost, source).is_some() => {
                 state.check_use_queue(&access.vhost, source, None, Some(access)).is_ok()
             }
@@ -54,7 +56,7 @@ pub async fn retain_readable(
     Ok(())
 }
 
-/// The messages of a store that somebody should look at, which replies are not.
+/// The number of messages that need an operator, which excludes replies.
 pub fn unresolved(stats: &QueueStats) -> u64 {
     let replies = stats.ready_by_priority.iter().find(|(priority, _)| *priority == REPLY_PRIORITY);
     stats.ready.saturating_sub(replies.map_or(0, |(_, count)| *count))

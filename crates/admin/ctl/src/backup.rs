@@ -205,6 +205,7 @@ fn copy_queue(
     };
     // The last sequence number that the queue has used, or that has been read.
     let (mut end, mut count) = (first.saturating_sub(1), 0);
+    let mut is_end_known = true;
     let is_stream = !queue.kind.capabilities().destructive_reads;
     if is_stream {
         // Read before the messages, so that no offset is ahead of the last message in the backup.
@@ -216,7 +217,10 @@ fn copy_queue(
             write(Kind::NextOffset, &next_offset)?;
         }
     } else if let Some(bytes) = fetch(cx, &format!("?first={0}&last={0}", u64::MAX))? {
-        end = end.max(decode_page(bytes)?.next.map_or(0, |used| used.last));
+        let used = decode_page(bytes)?.next;
+        // A node of 0.4.0 does not report it. Assuming a gap at every read would never end a loop.
+        is_end_known = used.is_some() || first > 0;
+        end = end.max(used.map_or(0, |used| used.last));
     }
     let (mut next, mut extra_passes) = (Some(SeqRange { first, ..SeqRange::ALL }), 0);
     while let Some(SeqRange { first, last }) = next {
@@ -247,7 +251,7 @@ fn copy_queue(
         progress.add(cx, queue, &page)?;
     }
     let is_final = is_stream || queue.is_retained_store();
-    let has_gaps = !is_final && first.saturating_sub(1) + count < end;
+    let has_gaps = !is_final && (!is_end_known || first.saturating_sub(1) + count < end);
     Ok(Read { next: (!is_final).then_some(end + 1), has_gaps })
 }
 
@@ -340,7 +344,7 @@ struct Progress {
     totals: Totals,
     /// The queues whose messages the backup has left out.
     skipped: usize,
-    /// Whether it may lack messages that nobody asked to leave out.
+    /// Whether it may lack messages that the operator has not excluded.
     is_incomplete: bool,
     report_at: Instant,
 }

@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 use ureq::http::Method;
 
 use crate::browse::{self, list_pages};
-use crate::cli::{LossOptions, Paging, ParkedMessages, QueueCommand};
+use crate::cli::{LossOptions, Paging, QueueCommand};
 use crate::client::{encode_segment, path};
 use crate::exit::{CommandError, Exit, Result};
 use crate::output::parse_json;
@@ -86,10 +86,17 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &QueueCommand) -> Re
             browse::list_groups(cx, queue, *blocked, *parked, key.as_deref())
         }
         QueueCommand::RetryParked { queue, parked, all } => {
-            resolve_parked(cx, queue, ["retry", "retried"], parked, *all)
+            let path = path!("queues/{}/{}/parked/retry", vhost, queue);
+            let body = json!({"group": parked.group, "ids": parked.ids, "all": all});
+            let result = cx.client.post(path, &body)?;
+            print_parked(cx, "retried", &result)
         }
-        QueueCommand::SkipParked { queue, parked } => {
-            resolve_parked(cx, queue, ["skip", "skipped"], parked, false)
+        QueueCommand::SkipParked { queue, parked, loss } => {
+            let path = path!("queues/{}/{}/parked/skip", vhost, queue);
+            let body = json!({"group": parked.group, "ids": parked.ids});
+            let info = format!("Skipping parked messages of queue '{queue}' ...");
+            let result = loss.send(cx, &info, (Method::POST, path, Some(&body)))?;
+            result.map_or(Ok(()), |result| print_parked(cx, "skipped", &result))
         }
         QueueCommand::BrowseMessages { queue, paging, search, truncate } => {
             let mut query = browse::search_query(search);
@@ -203,16 +210,8 @@ fn delete_messages(
     })
 }
 
-fn resolve_parked(
-    cx: &mut CommandContext<'_>,
-    queue: &str,
-    [action, done]: [&str; 2],
-    ParkedMessages { group, ids }: &ParkedMessages,
-    all: bool,
-) -> Result<()> {
-    let path = path!("queues/{}/{}/parked/{}", cx.arguments.vhost, queue, action);
-    let result = cx.client.post(path, &json!({"group": group, "ids": ids, "all": all}))?;
-    cx.print_body(&result, |cx, result: Value| {
+fn print_parked(cx: &mut CommandContext<'_>, done: &str, result: &Value) -> Result<()> {
+    cx.print_body(result, |cx, result: Value| {
         cx.print_result(&format!("Parked messages {done}: {}", result["count"]))
     })
 }

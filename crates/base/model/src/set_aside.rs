@@ -11,6 +11,8 @@ pub const REASON_HEADER: &str = "x-set-aside-reason";
 pub const SOURCE_HEADER: &str = "x-set-aside-source";
 /// The header with the user who owned the MQTT session of the message.
 pub const OWNER_HEADER: &str = "x-set-aside-owner";
+/// The owner of the messages of any other exclusive queue. No user has this identity.
+pub const EXCLUSIVE_OWNER: &str = "exclusive";
 
 /// The [`Reason::eviction_priority`] of replies.
 pub const REPLY_PRIORITY: u8 = 0;

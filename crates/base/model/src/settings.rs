@@ -31,7 +31,7 @@ impl Overflow {
     }
 }
 
-/// How a classic or quorum queue keeps the messages that nobody chose to discard. A queue has these
+/// How a classic or quorum queue avoids discards that no application or operator chose. A queue has these
 /// settings from [cluster version 2](crate::version::V2) on.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Safeguards {
@@ -48,7 +48,7 @@ pub struct Safeguards {
 /// What a queue without a dead letter exchange does with a message that exceeds its delivery limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AtLimit {
-    /// Somebody chose the limit.
+    /// An argument or policy sets the limit.
     #[default]
     Discard,
     SetAside,
@@ -61,7 +61,7 @@ pub enum AtLimit {
 pub enum DeadLetterFallback {
     #[default]
     SetAside,
-    /// Somebody chose the `at-most-once` strategy.
+    /// An argument or policy sets the `at-most-once` strategy.
     Discard,
     /// The policy that names the dead letter exchange skips the queue, so all are set aside.
     PolicySkipped,

@@ -480,7 +480,7 @@ impl Cluster {
                 if let Some(listed) = listed.filter(|_| configured.is_empty())
                     && !discovery.on_round(&self.name, listed, &self.known_peers(), &peers)?
                 {
-                    return Err("the members of an existing cluster may yet dial this node".into());
+                    return Err("waiting for members of an existing cluster to connect".into());
                 }
                 self.bootstrap_cluster(configured, members).await
             }

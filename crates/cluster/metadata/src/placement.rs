@@ -84,8 +84,8 @@ pub fn choose_home(
 ///
 /// The declaring node comes first, unless the leader locator is `balanced` or the node does not
 /// accept new queues. The other nodes are chosen by preferring online nodes, then those that are
-/// not drained, then the least used zone, then a per-queue hash order. Outages and drains pass, so
-/// they never reduce the number of members, which is at most the [`declared_size`].
+/// not drained, then the least used zone, then a per-queue hash order. Outages and drains are
+/// temporary, so they never reduce the number of members, which is at most the [`declared_size`].
 /// For a stream, `table` must include `x-queue-type`.
 pub fn choose_members(
     state: &State,

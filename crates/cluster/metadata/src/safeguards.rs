@@ -1,4 +1,4 @@
-//! Decides which discards of a queue somebody chose, and describes the store for the other messages
+//! Decides which discards an application or operator chose, and describes the store for the others
 //! (`docs/design/set-aside.md`).
 
 use std::sync::Arc;

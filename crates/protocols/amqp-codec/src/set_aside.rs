@@ -12,7 +12,7 @@ pub struct Label<'a> {
     pub reason: Reason,
     /// The delayed exchange for [`Reason::DelayedUnroutable`], and otherwise a queue.
     pub source: &'a str,
-    /// The identity of the user who owned the source, if that is the queue of an MQTT session.
+    /// The identity of the user who owned the source, if that is an MQTT session or exclusive.
     pub owner: Option<&'a str>,
 }
 

@@ -806,9 +806,7 @@ impl Queue {
     /// dispatches.
     fn catch_up(&mut self, now: Timestamp, effects: &mut Vec<Effect>) {
         self.dispatch_deferred = false;
-        while let Some(message) = self.delayed.pop_due(now) {
-            self.ready.requeue(message);
-        }
+        self.end_delays(now, effects);
         if self.is_limited() {
             self.advance_limits(now);
         }
@@ -878,7 +876,7 @@ impl Queue {
             || self.settings.max_length_bytes.is_some_and(|max| bytes > max)
     }
 
-    /// Dead-letters a removed message, or releases it if somebody chose that.
+    /// Dead-letters a removed message, or releases it if the application or operator chose that.
     fn discard(&mut self, message: Message, reason: DeadLetterReason, effects: &mut Vec<Effect>) {
         let is_kept = self.settings.dead_letter || self.must_set_aside(&message, reason);
         self.remove(message, reason, is_kept, effects);

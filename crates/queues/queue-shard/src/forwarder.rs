@@ -18,6 +18,7 @@
 
 mod lane;
 mod pacer;
+mod receipt;
 mod route;
 mod set_aside;
 #[cfg(test)]
@@ -37,19 +38,17 @@ use queue_core::effect::DeadLetterReason;
 use queue_core::queue::Queue;
 use queue_core::settings::Settings;
 use runtime::account::BackgroundBudget;
-use runtime::memory::Reservation;
 use runtime::time_budget::LARGE_DEBT;
 use serde::{Deserialize, Serialize};
-use tokio::sync::oneshot;
 
 use self::lane::Lane;
 pub use self::pacer::Pacer;
+pub use self::receipt::{ForwardReceipt, ForwardResult};
 use self::route::{RoutedLetter, RoutingVersion, needs_pacing};
 use crate::body_cache::BodyCache;
-use crate::command::{Batch, Command, ConfirmTarget, Enqueue, QueueOp, send_reply};
+use crate::command::{Batch, Command, ConfirmTarget, Enqueue};
 use crate::context::ShardContext;
 use crate::discards::DiscardReason;
-use crate::inbox::Inbox;
 use crate::memory::PoolKind;
 use crate::settings::TypeSettings;
 use crate::spec::QueueSpec;
@@ -182,68 +181,6 @@ impl<'a> SourceQueue<'a> {
         match &self.spec.settings {
             TypeSettings::Delay(settings) => Some(&settings.exchange),
             _ => Some(&self.spec.dead_letter.as_ref()?.exchange),
-        }
-    }
-}
-
-/// The result of publishing one dead letter to one target.
-#[derive(Debug, Clone, Copy)]
-pub struct ForwardResult {
-    seq: Seq,
-    target: QueueId,
-    /// `None`: the target is unavailable, and may or may not have the message.
-    accepted: Option<bool>,
-}
-
-/// Accompanies a dead letter or a moved message and reports the result on drop, so that no failure
-/// path can lose the result or leak the memory reservation.
-#[derive(Debug)]
-pub struct ForwardReceipt {
-    recipient: Recipient,
-    result: ForwardResult,
-}
-
-#[derive(Debug)]
-enum Recipient {
-    Queue { inbox: Arc<Inbox>, source: QueueId, _memory: Reservation, posted: Option<Arc<()>> },
-    Task(Option<oneshot::Sender<bool>>),
-}
-
-impl ForwardReceipt {
-    /// Creates a receipt whose receiver yields whether `target` accepted the message. The receiver
-    /// fails if the target is deleted or unavailable; it may then have the message or not.
-    pub fn channel(seq: Seq, target: QueueId) -> (Self, oneshot::Receiver<bool>) {
-        let (sender, receiver) = oneshot::channel();
-        let result = ForwardResult { seq, target, accepted: None };
-        (Self { recipient: Recipient::Task(Some(sender)), result }, receiver)
-    }
-
-    /// Called when the shard of the target has taken the message from its inbox.
-    pub(crate) fn on_arrived(&mut self) {
-        if let Recipient::Queue { posted, .. } = &mut self.recipient {
-            *posted = None;
-        }
-    }
-
-    /// Reports the decision of the target. Without this call the target counts as unavailable.
-    pub fn complete(mut self, accepted: bool) {
-        self.result.accepted = Some(accepted);
-    }
-}
-
-impl Drop for ForwardReceipt {
-    fn drop(&mut self) {
-        let result = self.result;
-        match &mut self.recipient {
-            Recipient::Queue { inbox, source, .. } => {
-                let command = Command::Queue(*source, QueueOp::DeadLettered { result });
-                inbox.post(Batch::single(command));
-            }
-            Recipient::Task(sender) => {
-                if let Some((sender, accepted)) = sender.take().zip(result.accepted) {
-                    send_reply(sender, accepted);
-                }
-            }
         }
     }
 }
@@ -405,8 +342,8 @@ impl Forwarder {
         lane.on_result(cx.now, seq, retry);
         lane.is_refused = retry && refusal.is_some();
         if retry {
-            // A message that can never fit must not block the smaller ones behind it. A store gives it
-            // only a share of its limit.
+            // A message that can never fit must not block the smaller ones behind it. In a store,
+            // messages with a source have only a share of the limit.
             if let Some(limit) = refusal.and_then(|target| target.max_bytes)
                 && let Some(bytes) =
                     lane.backlog.front().and_then(|first| source.backlog.letter_bytes(first.seq))
@@ -832,15 +769,7 @@ fn publish(
 ) {
     let bytes = routed.bytes();
     lane.on_sent(letter, bytes);
-    let receipt = ForwardReceipt {
-        recipient: Recipient::Queue {
-            inbox: Arc::clone(&cx.inbox),
-            source: source.spec.id,
-            _memory: cx.memory.budget.dead_letters.charge(bytes),
-            posted: Some(Arc::clone(&cx.background(&source.spec.vhost).posted_letters)),
-        },
-        result: ForwardResult { seq: letter.seq, target, accepted: None },
-    };
+    let receipt = ForwardReceipt::for_queue(cx, source.spec, letter.seq, target, bytes);
     let enqueue = Enqueue {
         queue: target,
         content: routed.content.clone(),

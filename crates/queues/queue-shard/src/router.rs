@@ -8,7 +8,7 @@ use amqp_codec::delay::DelayRequest;
 use amqp_codec::properties::Properties;
 use arc_swap::ArcSwap;
 use metadata::objects::Name;
-use metadata::objects::queue::Location;
+use metadata::objects::queue::{Location, Queue};
 use metadata::routes::content::Content;
 use metadata::routes::targets::RouteSet;
 use metadata::state::State;
@@ -56,6 +56,21 @@ impl Router {
             priority: properties.priority,
             ttl: properties.expiration.and_then(|text| parse_expiration(text).ok()),
         }
+    }
+
+    /// Whether `message` would reach the `queue` of an MQTT session if it were published now.
+    pub fn reaches_session(state: &State, message: &Message, queue: &Queue) -> bool {
+        let Some(routes) = state.routes().vhost(&queue.vhost) else { return false };
+        let Some(exchange) = routes.exchange(message.exchange()) else { return false };
+        let properties = Properties::parse(message.properties()).unwrap_or_default();
+        let copies = properties.recipients("CC").unwrap_or_default();
+        let copies = copies.into_iter().filter_map(|key| as_utf8(Some(key)));
+        let others = model::mqtt::alternative_keys(&amqp_codec::mqtt::topic(message));
+        let others = others.iter().map(String::as_str);
+        let keys: Vec<&str> = copies.chain(others).chain([message.routing_key()]).collect();
+        let mut set = RouteSet::default();
+        routes.route_keys(exchange, &keys, &MessageContent::new(&properties), &mut set);
+        set.targets().iter().any(|target| target.id == queue.id)
     }
 
     /// Returns the target queues of a dead letter and the routing cost, such as bindings visited.

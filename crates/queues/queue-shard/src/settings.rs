@@ -152,6 +152,7 @@ impl TypeSettings {
 /// that was in force when it last connected. A client that has asked for exactly that time cannot
 /// be told from one that has asked for more.
 fn is_expiry_imposed(queue: &Queue, effective: &QueueSettings, defaults: NodeDefaults) -> bool {
+    // Fixed, because it describes stored sessions, whatever a later default is.
     const DEFAULT: Millis = Millis(24 * 3_600_000);
     let is_maximum = |expires| expires == DEFAULT || Some(expires) == defaults.max_session_expiry;
     mqtt::is_subscription_queue(&queue.name)

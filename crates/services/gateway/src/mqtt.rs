@@ -191,7 +191,13 @@ impl Gateway {
         }
         held.claim = claim;
         let clean_start = clean_start || has_ended;
-        let inherited = outcome.replaced_claim.filter(|it| !is_settled && it.will.is_some());
+        let mut inherited = outcome.replaced_claim.filter(|it| !is_settled && it.will.is_some());
+        // Another user is not the client that has left, and is about to overwrite its claim.
+        if let Some(old) = inherited.as_ref().filter(|_| is_other_user)
+            && Box::pin(wills::settle_replaced(&self.cx, old, true)).await
+        {
+            inherited = None;
+        }
         let session = OpenedSession {
             client_id: held,
             will,

@@ -10,13 +10,14 @@ use admin_api::set_aside;
 use amqp_codec::set_aside::Label;
 use auth::Principal;
 use metadata::access::Access;
-use metadata::objects::binding::Destination;
+use metadata::effective::QueueSettings;
 use metadata::objects::queue::{Queue, QueueKind};
 use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::cursor::{Cursor, SeqRange};
 use model::id::{ConnectionId, QueueId, Seq};
 use model::message::Message;
+use model::settings::Overflow;
 use queue_core::command::Detach;
 use queue_shard::command::{Command, ConfirmTarget, Content, Enqueue, MoveCommand, MoveStep};
 use queue_shard::dead_letter::replay;
@@ -189,13 +190,10 @@ impl Plan {
             // Its delay is negative now, so the exchange routes it at once.
             Some(target) if is_delayed => return copy(target, None),
             // The session would discard a message to which it has not subscribed again.
-            Some(_)
+            Some(target)
                 if label.is_some()
                     && model::mqtt::is_subscription_queue(name)
-                    && state
-                        .bindings_to(vhost, &Destination::Queue(name.into()))
-                        .next()
-                        .is_none() =>
+                    && !Router::reaches_session(state, message, target) =>
             {
                 skipped.queue_deleted += 1;
             }
@@ -216,6 +214,23 @@ impl Plan {
 fn check_exists(state: &State, queue: &Queue, role: &str) -> Result<(), Stop> {
     let deleted = || Stop::Failed(format!("{role} queue '{}' was deleted", queue.name));
     state.queue_by_id(queue.id).map(drop).ok_or_else(deleted)
+}
+
+/// Before cluster version 2, a full target would drop its oldest messages for the moved ones.
+fn check_refuses_overflow(state: &State, target: &Queue) -> Result<(), Stop> {
+    let drops = |it: QueueSettings| {
+        it.overflow == Overflow::DropHead && it.max_length.or(it.max_bytes).is_some()
+    };
+    if state.has_safeguards()
+        || target.kind == QueueKind::Stream
+        || !drops(state.effective_queue(target))
+    {
+        return Ok(());
+    }
+    Err(Stop::Failed(format!(
+        "target queue '{}' would drop messages at its length limit; finalise the upgrade first",
+        target.name
+    )))
 }
 
 /// The exchange, routing key, properties and body of a message in `page`.
@@ -584,6 +599,7 @@ impl<H: MoveHost> Transfer<H> {
             }
             let state = self.host.state();
             self.plan.check(&state).await?;
+            targets.iter().try_for_each(|target| check_refuses_overflow(&state, target))?;
             let hold = targets.iter().find_map(|target| self.host.hold(&self.plan.source, target));
             let Some(cause) = hold else { return Ok(state) };
             let reason = format!("publishes are blocked: {cause}");

@@ -26,9 +26,6 @@ pub struct Options {
     /// Number of further free segments for [log puts](crate::op::PutClass::Log) on a full disk, up
     /// to 64. Default: 0.
     pub log_reserve_segments: u32,
-    /// Free space in bytes below which the journal creates no segments and reports a full disk.
-    /// Default: 0, which relies on file system errors alone.
-    pub disk_free_min: u64,
     /// Maximum time before releases and metadata updates are synced, unless a put triggers an
     /// earlier sync. Default: 20 ms. At most 1 s.
     pub sync_delay: Duration,
@@ -56,7 +53,6 @@ impl Options {
             segment_bytes: Self::DEFAULT_SEGMENT_BYTES,
             reserve_segments: 2,
             log_reserve_segments: 0,
-            disk_free_min: 0,
             sync_delay: Duration::from_millis(20),
             write_delay: Duration::from_millis(2),
             scrub_rate: 8 << 20,

@@ -322,7 +322,6 @@ pub(crate) fn open(
         uid,
         manifest: manifest.clone(),
         position_file: position_file.clone(),
-        min_free_bytes: options.disk_free_min,
         index: Arc::clone(&index),
     };
     let params = WriterParams {

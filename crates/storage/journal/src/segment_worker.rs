@@ -62,8 +62,6 @@ pub(crate) enum Job {
     CollectDead { slot: Slot },
     /// Measure the live bytes of some segments for which they are an estimate.
     Measure,
-    /// Query the free space of the file system.
-    CheckSpace,
     /// Run the part of the scrub that is due at `now`, on the writer's clock.
     Scrub { now: Duration },
 }
@@ -95,9 +93,6 @@ pub(crate) enum JobResult {
     /// An I/O error occurred while collecting records from the segment.
     Unreadable {
         slot: Slot,
-    },
-    FreeSpace {
-        free: u64,
     },
     /// A permanent failure.
     Failed(io::Error),
@@ -196,8 +191,6 @@ pub(crate) struct SegmentWorker {
     pub(crate) uid: u64,
     pub(crate) manifest: Manifest,
     pub(crate) position_file: Option<Arc<PositionFile>>,
-    /// Free space that must remain after creating a segment.
-    pub(crate) min_free_bytes: u64,
     pub(crate) index: Arc<Mutex<Index>>,
 }
 
@@ -219,15 +212,19 @@ impl SegmentWorker {
             Job::Retire { slot, file, header, remove } => {
                 self.manifest.set_freed(header.generation)?;
                 self.manifest.set(slot, None)?;
-                write_header(&*file, &SegmentHeader { free: true, ..header })?;
-                file.sync()?;
-                let is_unlinked = self.is_unlinked(slot, &*file);
-                let removed = remove || is_unlinked || file.is_copy_on_write();
+                // Marking such a file as free would need space, which a full disk lacks.
+                let is_copy_on_write = file.is_copy_on_write();
+                if !is_copy_on_write {
+                    write_header(&*file, &SegmentHeader { free: true, ..header })?;
+                    file.sync()?;
+                }
+                // A copy that has replaced the file is unmarked too, and neither may reappear.
+                let is_unmarked = is_copy_on_write || self.is_unlinked(slot, &*file);
+                let removed = remove || is_unmarked;
                 if removed {
                     self.remove(slot)?;
                 }
-                // A copy that replaced the file is not marked free, so it must not reappear.
-                match is_unlinked.then(|| self.disk.sync_dir(&self.dir)) {
+                match is_unmarked.then(|| self.disk.sync_dir(&self.dir)) {
                     Some(Err(error)) if !is_out_of_descriptors(&error) => Err(error),
                     _ => Ok(JobResult::Retired { slot, removed }),
                 }
@@ -253,7 +250,6 @@ impl SegmentWorker {
                 Ok(JobResult::Measured)
             }
             Job::Scrub { now } => self.scrub(now).map(JobResult::Scrubbed),
-            Job::CheckSpace => Ok(JobResult::FreeSpace { free: self.disk.free_bytes(&self.dir)? }),
         }
     }
 
@@ -273,7 +269,7 @@ impl SegmentWorker {
     fn prepare(&self, slot: Slot, bytes: u64) -> io::Result<JobResult> {
         let free_bytes = self.disk.free_bytes(&self.dir)?;
         // Failing early leaves more of the current segment to the puts that are under way.
-        if free_bytes < self.min_free_bytes.saturating_add(bytes) {
+        if free_bytes < bytes {
             return Ok(JobResult::PrepareFailed { slot });
         }
         let temp_path = self.dir.join(format!("{slot:08}.new"));

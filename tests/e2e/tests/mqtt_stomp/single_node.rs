@@ -561,3 +561,15 @@ async fn a_backlog_keeps_its_order_and_loses_only_messages_with_qos_0() {
         assert_eq!(received.qos == QoS::AtLeastOnce, topic == "t/kept");
     }
 }
+
+#[tokio::test]
+async fn another_user_does_not_cancel_a_delayed_will() {
+    let Some((broker, address)) = start() else { return };
+    let mut watcher = subscriber(&Options::new(address, "watcher"), "wills/#").await;
+    broker.add_user("ann", ".*", ".*", ".*");
+    let will = LastWill { will_delay_interval_sec: Some(HOUR), ..will("wills/d", "off") };
+    let device = Options::new(address, "device").session(HOUR);
+    drop(connect(&device.clone().login("ann", "secret").will(will)).await);
+    let _successor = connect(&device).await;
+    assert_eq!(consume(&mut watcher, 1).await, ["off"]);
+}

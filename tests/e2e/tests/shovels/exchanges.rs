@@ -129,18 +129,24 @@ fn clusters_with_the_same_shovel_have_separate_queues_and_a_restore_keeps_its_ow
 }
 
 #[test]
-fn user_who_may_declare_only_generated_names_gets_an_exclusive_queue() {
-    let node = NodeBuilder::new().start();
+fn user_who_may_declare_only_generated_names_keeps_its_backlog() {
+    let mut node = NodeBuilder::new().start();
     let api = Api::new(node.http);
     assert_success(&api.put("users/u", &json!({"password": "secret", "tags": ""})));
     let permission = json!({"configure": "^amq", "write": "^amq", "read": "^amq"});
     assert_success(&api.put("permissions/%2F/u", &permission));
     for uri in ["amqp://u:secret@".to_owned(), format!("amqp://u:secret@{}/%2F", node.amqp)] {
-        let (api, mut client) = reset(&node);
         put_exchange_shovel(&api, &uri, "orders");
-        assert!(await_binding(&api, "orders").starts_with("amq.gen-"));
+        let queue = await_binding(&api, "orders");
+        assert!(queue.starts_with("amq.gen-"));
         publish(node.amqp, ORDERS, &Properties::persistent(), 0..3);
+        node.kill_and_restart();
+        let mut client = channel(node.amqp).unwrap();
+        declare(&mut client, "destination");
         take_exactly(&mut client, "destination", 0..3);
+        assert_eq!(await_binding(&api, "orders"), queue);
+        assert_success(&api.delete(PARAMETER));
+        await_deleted(&api, &queue);
+        assert_success(&api.delete("queues/%2F/destination"));
     }
-    node.await_log("may not declare and bind its queue");
 }

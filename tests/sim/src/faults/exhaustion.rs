@@ -368,7 +368,12 @@ impl<'a> Round<'a> {
         };
         match (remedy, self.cause) {
             (Remedy::Consume, _) => return,
-            (Remedy::Delete, _) => return self.delete().await,
+            (Remedy::Delete, _) => {
+                self.delete().await;
+                // Letters that outlive their exchange are set aside.
+                let purge = async || baseline::purge_store(operator.intact_node()).await;
+                return eventually("purge the store", purge).await;
+            }
             (_, Cause::DeadLetters) => purge(format!("queues/%2F/{name}")).await,
             (_, Cause::DelayedMessages) => purge(format!("exchanges/%2F/{name}")).await,
             (_, Cause::Publishers | Cause::OtherProgram) => {}

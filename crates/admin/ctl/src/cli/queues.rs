@@ -149,6 +149,8 @@ pub enum QueueCommand {
         /// Which messages to delete.
         #[command(flatten)]
         parked: ParkedMessages,
+        #[command(flatten)]
+        loss: LossOptions,
     },
     /// Lists or searches the messages of a queue without changing them.
     #[command(after_help = examples(&["browse_messages orders --body 4711 --limit 10"]))]

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use admin_api::body::messages::{DeletedMessages, MessageDeletion};
-use admin_api::browse::Page;
+use admin_api::browse::{MessageState, Page};
 use amqp_codec::set_aside::Label;
 use metadata::objects::queue::Queue;
 use model::cursor::{Cursor, SeqRange};
@@ -67,15 +67,11 @@ pub(super) async fn execute(
     let mut not_deleted = Vec::new();
     match select(cx, removal)? {
         Selection::Ids(mut remaining) => {
-            let mut seqs = Vec::new();
-            for &id in &remaining {
-                let only = SeqRange { first: id, last: id };
-                if !is_partial_purge(cx, queue)
-                    || !read_store(cx, queue, only).await?.messages.is_empty()
-                {
-                    seqs.push(Seq(id));
-                }
-            }
+            let seqs = if is_partial_purge(cx, queue) {
+                deletable(cx, queue, &remaining).await?
+            } else {
+                remaining.iter().copied().map(Seq).collect()
+            };
             for batch in seqs.rchunks(BATCH_IDS) {
                 for seq in deletion.delete_batch(batch).await? {
                     remaining.remove(&seq.0);
@@ -88,9 +84,24 @@ pub(super) async fn execute(
     Ok(DeletedMessages { deleted: deletion.count, not_deleted })
 }
 
-async fn read_store(cx: &RequestContext, store: &Queue, range: SeqRange) -> ApiResult<Page> {
+/// Those of `ids` that are in the queue, readable by the user, and not held by a client.
+async fn deletable(cx: &RequestContext, queue: &Queue, ids: &BTreeSet<u64>) -> ApiResult<Vec<Seq>> {
+    let (mut seqs, mut next) = (Vec::new(), ids.first());
+    while let Some(&first) = next {
+        let nearby = ids.range(first..=first.saturating_add(BATCH_IDS as u64));
+        let last = nearby.last().copied().unwrap_or(first);
+        let page = read(cx, queue, SeqRange { first, last }).await?;
+        let free = page.messages.iter().filter(|it| it.state != MessageState::Unacknowledged);
+        seqs.extend(free.map(|it| it.seq).filter(|seq| ids.contains(&seq.0)));
+        let rest = page.next.map(|rest| rest.first).or(last.checked_add(1));
+        next = rest.and_then(|rest| ids.range(rest..).next());
+    }
+    Ok(seqs)
+}
+
+async fn read(cx: &RequestContext, queue: &Queue, range: SeqRange) -> ApiResult<Page> {
     let _memory = cx.memory.reserve(2 * Page::TARGET_BYTES).await?;
-    read_page(cx, store.id, Cursor::Range(range), 4 * BATCH_IDS, 0).await
+    read_page(cx, queue.id, Cursor::Range(range), 4 * BATCH_IDS, 0).await
 }
 
 /// Returns the number of messages that the request selects, and for a group the highest ID that it
@@ -101,7 +112,7 @@ pub(super) async fn count(
     removal: Removal,
 ) -> ApiResult<(u64, u64)> {
     let (mut count, mut members) = match select(cx, removal)? {
-        Selection::Ids(ids) => return Ok((ids.len() as u64, 0)),
+        Selection::Ids(ids) => return Ok((deletable(cx, queue, &ids).await?.len() as u64, 0)),
         Selection::Group(members) => (0, members),
     };
     while let Some(seqs) = members.read(cx, queue).await? {
@@ -147,7 +158,7 @@ impl Members {
             cx.node.group_members(queue.id, id, first).await?
         } else {
             let range = SeqRange { first: first.0, ..SeqRange::ALL };
-            let Page { mut messages, next } = read_store(cx, queue, range).await?;
+            let Page { mut messages, next } = read(cx, queue, range).await?;
             let newest = messages.last().map_or(Seq(0), |entry| entry.seq);
             let group = |label: Label<'_>| cx.node.group_id(label.source.as_bytes());
             messages

@@ -1,6 +1,6 @@
 //! `/queues/VHOST/NAME/groups`: the message groups of a quorum queue.
 
-mod parked;
+pub(super) mod parked;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

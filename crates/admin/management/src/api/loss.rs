@@ -22,7 +22,7 @@ use serde_json::Value;
 
 use super::context::RequestContext;
 use super::policies::dry_run;
-use super::{definitions, deletion, exchanges, policies, queues};
+use super::{definitions, deletion, exchanges, groups, policies, queues};
 use crate::clock::now_ms;
 use crate::http::error::{ApiError, ApiResult};
 
@@ -35,6 +35,7 @@ const MAX_QUEUES: usize = 100;
 pub(super) enum Removal {
     Purge,
     Messages,
+    Parked,
     Queue,
     /// The pending and due messages of a delayed exchange.
     Exchange,
@@ -164,6 +165,13 @@ async fn assess(cx: &RequestContext, removal: Removal) -> ApiResult<Assessment> 
             let identity = identify(cx, &queue).await;
             let (count, mark) = deletion::count(cx, &queue, removal).await?;
             return Ok(Assessment { identity, mark, queues: vec![describe(&queue, count, false)] });
+        }
+        Removal::Parked => {
+            let queue = groups::find_usable(cx, "skipping parked messages").await?;
+            let seqs = groups::parked::skipped(cx, &queue).await?;
+            let mark = seqs.iter().map(|seq| seq.0).max().unwrap_or(0);
+            let queues = vec![describe(&queue, seqs.len() as u64, false)];
+            return Ok(Assessment { identity: identify(cx, &queue).await, mark, queues });
         }
         Removal::Vhost => {
             cx.require_vhost_exists(vhost)?;

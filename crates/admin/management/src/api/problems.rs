@@ -1,5 +1,6 @@
 //! `/problems`, `/replicas` and `/nodes/NODE/stop-check`. None of them wakes a queue.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -164,8 +165,9 @@ async fn keep_readable_keys(cx: &RequestContext, problem: &mut Problem) {
 }
 
 /// Names the sources of the oldest messages in each store, as far as the user may read them. Only
-/// monitoring users learn of a store that has none of those.
+/// monitoring users learn of a store that is known to have none of those.
 async fn name_readable_sources(cx: &RequestContext, problem: &mut Problem) {
+    let unlisted = problem.count - problem.examples.len();
     for example in &mut problem.examples {
         let vhost = example.vhost.as_deref().unwrap_or_default();
         let Some(store) = cx.state.set_aside_store(vhost) else { continue };
@@ -173,21 +175,29 @@ async fn name_readable_sources(cx: &RequestContext, problem: &mut Problem) {
         let Ok(Ok(page)) = timeout(REFRESH_TIMEOUT, read).await else { continue };
         let mut counts = BTreeMap::new();
         let labels = page.messages.iter().filter_map(|entry| Label::read(&entry.message));
-        for label in labels.filter(|label| label.reason != Reason::UnclaimedReply) {
+        // What looked like a reply was not one, if its queue has been declared since.
+        let is_reported = |it: &Label<'_>| {
+            it.reason != Reason::UnclaimedReply || cx.state.queue(vhost, it.source).is_some()
+        };
+        for label in labels.filter(is_reported) {
             *counts.entry((label.source, label.reason.label())).or_insert(0) += 1;
         }
+        let mut counts: Vec<_> = counts.into_iter().collect();
+        counts.sort_by_key(|(_, count)| Reverse(*count));
         let named = counts.iter().take(MAX_SOURCES);
         let mut parts: Vec<_> = named
             .map(|((source, reason), count)| format!("{count} for '{source}' ({reason})"))
             .collect();
         let has_more = page.next.is_some() || counts.len() > MAX_SOURCES;
         parts.extend(has_more.then(|| "possibly more".to_owned()));
-        example.detail = (!counts.is_empty()).then(|| parts.join("; "));
+        if !counts.is_empty() {
+            example.detail = Some(parts.join("; "));
+        } else if page.next.is_none() && !cx.user.is_monitor() {
+            example.detail = None;
+        }
     }
-    if !cx.user.is_monitor() {
-        problem.examples.retain(|example| example.detail.is_some());
-        problem.count = problem.examples.len();
-    }
+    problem.examples.retain(|example| example.detail.is_some());
+    problem.count = problem.examples.len() + unlisted;
 }
 
 /// The result of one round of queries to all nodes.

@@ -21,6 +21,7 @@ use metadata::objects::member::MemberStage;
 use metadata::objects::parameter::RESTORE_PARAMETER;
 use metadata::objects::queue::{Location, Queue};
 use metadata::state::State;
+use model::balance::Exit;
 use model::flow::FlowReason;
 use model::holders::Report;
 use model::id::QueueId;
@@ -476,15 +477,24 @@ fn check_queue(
         return;
     }
     if queue.is_set_aside_store() {
-        if set_aside::unresolved(&info.stats) > 0 {
-            let cause = "The broker keeps these messages because nobody chose to discard them.";
-            findings.add(ProblemKind::MessagesSetAside, cause, ProblemExample::queue(queue));
+        if info.stats.ready > 0 {
+            let cause = "These messages could not be delivered, and no application or operator has \
+                         chosen to discard them.";
+            // Without a detail, the store has only replies, which may turn out to need no report.
+            let mut object = ProblemExample::queue(queue);
+            let unresolved = set_aside::unresolved(&info.stats);
+            object.detail = (unresolved > 0).then(|| format!("{unresolved} messages"));
+            findings.add(ProblemKind::MessagesSetAside, cause, object);
         }
         if set_aside::is_nearly_full(&info.stats, &facts.state.effective_queue(queue)) {
             let cause = "The store has reached a fifth of a limit. From a quarter, messages may \
-                         have to wait in their sources, and the oldest of those that have none \
+                         have to wait in their sources, and the oldest messages without a source \
                          are discarded.";
-            findings.add(ProblemKind::SetAsideStoreFull, cause, ProblemExample::queue(queue));
+            let evicted =
+                info.stats.balance.as_ref().map_or(0, |it| it.left[Exit::MaxLen as usize]);
+            let object =
+                ProblemExample::queue(queue).with_detail(format!("{evicted} discarded so far"));
+            findings.add(ProblemKind::SetAsideStoreFull, cause, object);
         }
         return;
     }

@@ -33,7 +33,7 @@ fn combine(earlier: Option<Downtime>, last: Downtime) -> Option<Downtime> {
     if last.duration() < MIN_DURATION {
         return earlier;
     }
-    // Were they joined in any case, a node that is stopped every night would never trust its clock.
+    // If downtimes were always joined, a node that stops every night would never trust its clock.
     let is_unresolved = |earlier: &Downtime| last.from < earlier.to + MIN_DURATION;
     let from = earlier.filter(is_unresolved).map_or(last.from, |it| it.from.min(last.from));
     Some(Downtime { from, ..last })

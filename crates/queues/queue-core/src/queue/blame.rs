@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use model::id::Seq;
 use model::time::{Millis, Timestamp};
 
-use super::Queue;
+use super::{LOOPING_REQUEUES, Queue};
 use crate::command::Outcome;
 use crate::consumers::{Consumer, ConsumerSlot};
 use crate::effect::Effect;
@@ -24,13 +24,15 @@ pub(super) const PRIME_SUSPECT: u8 = SUSPECT + 1;
 /// The failures up to which a shared loss counts, as in RabbitMQ.
 const MAX_SHARED_FAILURES: u32 = 2;
 /// Rejections this shortly before a cancel are part of the stop.
-const STOP_TIME: Millis = Millis(500);
+pub(super) const STOP_TIME: Millis = Millis(500);
 
 /// Why a message is requeued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
     Returned,
     Failed,
+    /// It has failed, unless its consumer is cancelled within [`STOP_TIME`].
+    FailedUnlessStopping,
     /// Its consumer has probably not started it.
     Excused,
     /// Its consumer was lost with only this message.
@@ -58,7 +60,7 @@ impl Verdict {
         };
         match self {
             Self::Returned | Self::Excused => false,
-            Self::Failed | Self::LostAlone => true,
+            Self::Failed | Self::FailedUnlessStopping | Self::LostAlone => true,
             Self::LostWithOthers => message.delivery_count < max_shared,
         }
     }
@@ -76,6 +78,13 @@ impl Consumer {
         self.conduct.is_stopping || !self.overdue.is_empty()
     }
 
+    /// Whether the consumer can give back `message` alone in a clean stop. The message may also be
+    /// the reason for the stop, so the consumer must have worked before, and the message must not
+    /// have ended many others.
+    fn may_stop_with(&self, message: &Message) -> bool {
+        self.conduct.has_acknowledged && message.acquired_count < LOOPING_REQUEUES
+    }
+
     /// Judges one of the `held` messages, which the consumer has requeued as failed.
     pub(super) fn judge_failure(
         &mut self,
@@ -87,18 +96,22 @@ impl Consumer {
         if self.conduct.is_stopping {
             return Verdict::Excused;
         }
+        let may_stop = self.may_stop_with(message);
         let rejected = &mut self.conduct.rejected;
         while rejected.front().is_some_and(|(_, at)| *at + STOP_TIME < now) {
             rejected.pop_front();
         }
-        if held == 1 && (rejected.is_empty() || message.is_suspect()) {
+        let is_alone = held == 1 && (rejected.is_empty() || message.is_suspect());
+        if is_alone {
             // The consumer has survived the message.
             message.suspicion = 0;
-        } else if outcome == Outcome::Retry {
-            // pika rejects its unstarted messages, and then cancels.
-            rejected.push_back((message.seq, now));
         }
-        Verdict::Failed
+        if outcome != Outcome::Retry || (is_alone && !may_stop) {
+            return Verdict::Failed;
+        }
+        // pika rejects its unstarted messages, and then cancels.
+        rejected.push_back((message.seq, now));
+        Verdict::FailedUnlessStopping
     }
 }
 
@@ -162,13 +175,10 @@ impl Queue {
         if unstarted.iter().collect::<BTreeSet<_>>().len() < unstarted.len() {
             unstarted.clear();
         }
-        // A single message may be the reason for the stop, unless the consumer has worked so far.
-        let is_healthy = consumer.conduct.has_acknowledged
-            && consumer.unsettled.deliveries().all(|(message, _)| !message.is_suspect());
         consumer.conduct.is_stopping = consumer.is_excused()
             || consumer.unsettled.len() > 1
             || !unstarted.is_empty()
-            || is_healthy;
+            || consumer.unsettled.deliveries().all(|(it, _)| consumer.may_stop_with(&it));
         for seq in unstarted {
             self.excuse(slot, seq, effects);
         }

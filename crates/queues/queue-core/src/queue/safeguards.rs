@@ -1,5 +1,5 @@
-//! The messages that nobody chose to discard: which of them a queue keeps as pending dead letters,
-//! for its driver to [set aside](model::set_aside), and how their store stays within its limits.
+//! Discards that no application or operator chose. A queue keeps such messages as pending dead letters
+//! for its driver to [set aside](model::set_aside), and their store stays within its limits.
 
 use model::id::Seq;
 use model::set_aside::REPLY_PRIORITY;

@@ -3,9 +3,9 @@
 use model::balance::Exit;
 use model::capacity::KEPT_CAPACITY;
 use model::id::{ConsumerId, Seq};
-use model::time::Timestamp;
+use model::time::{Millis, Timestamp};
 
-use super::blame::Verdict;
+use super::blame::{STOP_TIME, Verdict};
 use super::{Queue, release};
 use crate::command::{Detach, Outcome};
 use crate::consumers::ConsumerSlot;
@@ -282,21 +282,42 @@ impl Queue {
         if failed {
             message.delivery_count = message.delivery_count.saturating_add(1);
             if self.settings.is_over_delivery_limit(message.delivery_count) {
-                if !self.park(message) {
-                    self.discard(message, DeadLetterReason::DeliveryLimit, effects);
+                if verdict != Verdict::FailedUnlessStopping {
+                    return self.give_up(message, effects);
                 }
-                return;
+                return self.delay(message, now + STOP_TIME + Millis(1));
             }
             if semantics == Semantics::Classic && (delivery_limit.is_some() || retry.is_some()) {
                 effects.push(Effect::MetaChanged { seq: message.seq });
             }
         }
         match retry.and_then(|retry| retry.delay(message.seq, failed, message.delivery_count)) {
-            Some(delay) => {
-                self.ready.on_delayed(message.seq);
-                self.delayed.push(message, now + delay);
-            }
+            Some(delay) => self.delay(message, now + delay),
             None => self.ready.requeue(message),
+        }
+    }
+
+    fn delay(&mut self, message: Message, until: Timestamp) {
+        self.ready.on_delayed(message.seq);
+        self.delayed.push(message, until);
+    }
+
+    /// Requeues the messages whose delay has ended. One beyond its limit has only waited for a cancel.
+    pub(super) fn end_delays(&mut self, now: Timestamp, effects: &mut Vec<Effect>) {
+        while let Some(message) = self.delayed.pop_due(now) {
+            let settings = &self.settings;
+            if settings.assigns_blame() && settings.is_over_delivery_limit(message.delivery_count) {
+                self.give_up(message, effects);
+            } else {
+                self.ready.requeue(message);
+            }
+        }
+    }
+
+    /// Parks or discards a message that has exceeded the delivery limit.
+    fn give_up(&mut self, message: Message, effects: &mut Vec<Effect>) {
+        if !self.park(message) {
+            self.discard(message, DeadLetterReason::DeliveryLimit, effects);
         }
     }
 }

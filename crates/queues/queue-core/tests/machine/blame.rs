@@ -148,10 +148,6 @@ impl Worker {
 fn only_the_culprit_reaches_the_limit_however_its_worker_ends() {
     let ends = [End::Crash, End::CancelAndClose, End::RejectAndCancel, End::CancelAndNack];
     for (end, limit) in ends.into_iter().flat_map(|end| [0, 1, 2, 5, 20].map(|it| (end, it))) {
-        // With this limit, a rejection is final before its cancel arrives.
-        if limit == 0 && matches!(end, End::RejectAndCancel) {
-            continue;
-        }
         for settings in all_settings(limit) {
             for (prefetch, is_concurrent, job_time, culprit) in
                 [(10, false, 10, 1), (0, false, 10, 7), (10, true, 10, 7), (10, true, 30_000, 15)]
@@ -240,6 +236,57 @@ fn a_clean_stop_costs_neither_an_attempt_nor_a_delay() {
             assert_eq!(fixture.counts(), (0, 5), "{end:?}");
         }
     }
+}
+
+#[test]
+fn workers_that_stop_after_each_job_fail_no_other() {
+    for end in [End::CancelAndClose, End::RejectAndCancel, End::CancelAndNack] {
+        for (settings, prefetch) in
+            all_settings(0).flat_map(|it| [1, 2, 10, 0].map(|n| (it.clone(), n)))
+        {
+            let mut fixture = Fixture::new(settings);
+            fixture.publish_many(200);
+            let worker = Worker { consumers: 1, prefetch, is_concurrent: false, job_time: 0, end };
+            for id in 0..200 {
+                fixture.consume_prefetch(id, prefetch);
+                let first = held(&fixture, id)[0];
+                fixture.settle(id, first, Outcome::Accept);
+                worker.stop(&mut fixture, &[id], 0);
+                fixture.advance(1_000);
+                assert_eq!(fixture.queue.dead_letter_count(), 0, "{worker:?} after {id} jobs");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_message_that_stops_one_experienced_worker_after_another_reaches_the_limit() {
+    for end in [End::CancelAndClose, End::RejectAndCancel] {
+        let mut fixture = Fixture::new(limited(Semantics::Quorum, 2));
+        for id in 1..=40 {
+            fixture.consume_prefetch(id, 1);
+            fixture.publish();
+        }
+        for id in 1..=40 {
+            fixture.settle(id, id, Outcome::Accept);
+        }
+        fixture.publish();
+        while let Some(id) = (1..=40).find(|id| held(&fixture, *id) == [41]) {
+            let worker =
+                Worker { consumers: 1, prefetch: 1, is_concurrent: false, job_time: 0, end };
+            worker.stop(&mut fixture, &[id], 0);
+        }
+        assert_eq!(fixture.queue.dead_letter_count(), 1, "{end:?}");
+    }
+}
+
+#[test]
+fn a_rejection_at_the_limit_is_final_once_no_cancel_can_take_it_back() {
+    let mut fixture = holding(limited(Semantics::Quorum, 0), 2);
+    fixture.settle(1, 1, Outcome::Retry);
+    assert_eq!(fixture.advance(500), []);
+    fixture.advance(1);
+    assert_eq!(fixture.queue.dead_letter_count(), 1);
 }
 
 #[test]
@@ -379,12 +426,14 @@ fn check(settings: &Settings, steps: &[Step]) {
         let parked: BTreeMap<_, _> = queue.parked().map(|seq| (queue.group_of(seq), seq)).collect();
         for (seq, meta, stage) in queue.browse(Seq(0)) {
             let is_over_limit = Some(meta.delivery_count) > settings.delivery_limit;
-            assert!(stage == Stage::DeadLetter || is_over_limit == queue.is_parked(seq));
+            assert!(is_over_limit || !queue.is_parked(seq));
+            assert!(!is_over_limit || matches!(stage, Stage::DeadLetter | Stage::Delayed));
             assert!(stage != Stage::Unsettled || !parked.contains_key(&queue.group_of(seq)));
         }
     }
     // No isolation is left behind: one healthy consumer receives everything, in the end.
     fixture.apply(detach(&[0, 1, 2, 3], &[], false));
+    fixture.advance(501);
     let parked: BTreeSet<Seq> = fixture.queue.parked().collect();
     for seq in parked {
         fixture.apply(Command::RetryParked { seq });

@@ -3,7 +3,7 @@
 
 use amqp_codec::set_aside::Label;
 use model::message::Message;
-use model::set_aside::Reason;
+use model::set_aside::{EXCLUSIVE_OWNER, Reason};
 use model::settings::{DeadLetterFallback, Safeguards};
 use queue_core::effect::DeadLetterReason;
 
@@ -106,7 +106,10 @@ impl RoutedLetter {
         let state = cx.router.state();
         let session = model::mqtt::parse_session_queue(&spec.name);
         let owner = session.and_then(|(client_id, _)| state.session_owner(&spec.vhost, client_id));
-        let labelled = Label { reason, source, owner: owner.as_deref() }.attach(&built.message);
+        let is_exclusive = !spec.durable
+            && state.queue_by_id(spec.id).is_none_or(|queue| queue.exclusive_owner.is_some());
+        let owner = owner.as_deref().or(is_exclusive.then_some(EXCLUSIVE_OWNER));
+        let labelled = Label { reason, source, owner }.attach(&built.message);
         Self {
             letter,
             routing_steps: 0,

@@ -1,10 +1,13 @@
 //! Keeps the [`ExchangeQueue`] of a shovel in step with its definition. The source declares and binds
 //! the queue; this module records it beforehand, and unbinds or deletes it afterwards.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::shovels::{ExchangeQueue, Origin, QueueTarget};
+use amq_protocol_types::{AMQPValue, FieldTable};
+use metadata::objects::parameter::Parameter;
 use model::version::V2;
 use tokio::time::sleep;
 
@@ -100,13 +103,32 @@ async fn unbind(
     Box::pin(remote::with_client(cx, uri, address, serve)).await
 }
 
-/// Logs that a source falls back to an exclusive queue. It would otherwise miss every message.
-pub(super) fn warn_refused(queue: &str) {
+/// The arguments of the queue that the broker names if the source's user may not declare its own.
+/// RabbitMQ generates names only for classic queues.
+pub(super) fn generated_queue_arguments() -> FieldTable {
+    BTreeMap::from([("x-queue-type".into(), AMQPValue::LongString("classic".into()))]).into()
+}
+
+/// Records that the broker has declared `name` in place of `queue`. Call before binding it.
+pub(super) async fn replace(
+    cx: &ShovelContext,
+    queue: &mut QueueTarget,
+    name: String,
+) -> EndpointResult {
+    if name == queue.name {
+        return Ok(());
+    }
+    let shovel = Parameter::clone(&cx.parameter);
+    cx.checkpoint
+        .store(&cx.gateway, ExchangeQueue { name: name.clone(), shovel }.to_lock_value())
+        .await?;
     tracing::warn!(
-        queue,
-        "a shovel may not declare and bind its queue, so it loses its backlog when it disconnects; \
-         permit its user to configure, write and read the queue, and restart the shovel"
+        vhost = %cx.parameter.vhost, shovel = %cx.parameter.name, queue = queue.name, replacement = name,
+        "the shovel's user may not declare its queue, so it uses a classic queue with a generated \
+         name; if the first queue exists, move its messages and delete it"
     );
+    queue.name = name;
+    Ok(())
 }
 
 fn warn_left_behind(cx: &ShovelContext, queue: &str, error: &str) {

@@ -17,9 +17,8 @@ use runtime::net::{Socket, TcpStream};
 use tokio::time::timeout;
 
 pub(super) use self::destination::serve as serve_destination;
-pub(super) use self::source::serve as serve_source;
-use super::endpoint::{EndpointResult, TOUCH_INTERVAL};
-use super::exchange_queue::Disposal;
+use super::endpoint::{EndpointResult, SourceChannels, TOUCH_INTERVAL};
+use super::exchange_queue::{self, Disposal};
 use super::local;
 use super::task::ShovelContext;
 
@@ -29,8 +28,29 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 const HEARTBEAT_SECS: u16 = 10;
 const READ_BUFFER_BYTES: usize = 32 << 10;
 
+/// Runs a source on another broker; see [`super::endpoint`].
+pub(super) async fn run_source(
+    cx: &ShovelContext,
+    (uri, remote): (&EndpointUri, &RemoteUri),
+    mut queue: Option<QueueTarget>,
+    channels: SourceChannels,
+) -> EndpointResult {
+    let serve = async |mut client| {
+        if let Some(queue) = &mut queue {
+            match ensure_permitted_queue(&mut client, queue).await {
+                Ok(declared) => {
+                    exchange_queue::replace(cx, queue, declared.queue.to_string()).await?;
+                }
+                Err(error) => return Ok(Err(error)),
+            }
+        }
+        Ok(source::serve(client, &cx.spec.source, queue, &cx.budget, channels).await)
+    };
+    run(cx, "source", uri, remote, serve).await
+}
+
 /// Connects one `end`, and runs `serve` until it returns or the node closes the connection.
-pub(super) async fn run<F: Future<Output = Result<(), Error>>>(
+pub(super) async fn run<F: Future<Output = Result<Result<(), Error>, String>>>(
     cx: &ShovelContext,
     end: &str,
     uri: &EndpointUri,
@@ -43,7 +63,7 @@ pub(super) async fn run<F: Future<Output = Result<(), Error>>>(
         let result = tokio::select! {
             biased;
             error = connection.closed() => Err(local::failure("use", &uri.to_string(), &error)),
-            result = serve(client) => Ok(result),
+            result = serve(client) => result,
         };
         connection.close().await;
         result
@@ -140,6 +160,20 @@ async fn ensure_queue(client: &mut Client, queue: &QueueTarget) -> Result<Declar
             declare(client, durable_queue(&queue.name, arguments)).await
         }
         (found, _) => found,
+    }
+}
+
+/// Like [`ensure_queue`], but lets the broker name the queue if the user may not declare it.
+async fn ensure_permitted_queue(
+    client: &mut Client,
+    queue: &QueueTarget,
+) -> Result<DeclareOk, Error> {
+    match ensure_queue(client, queue).await {
+        Err(Error::Closed { code: code::ACCESS_REFUSED, .. }) => {
+            client.reopen_channel().await?;
+            declare(client, durable_queue("", exchange_queue::generated_queue_arguments())).await
+        }
+        declared => declared,
     }
 }
 

@@ -79,8 +79,7 @@ impl ShovelContext {
         let Some(address) = &uri.remote else {
             return Box::pin(local::run_source(&self, uri, queue, channels)).await;
         };
-        let serve = |client| remote::serve_source(client, spec, queue, &self.budget, channels);
-        Box::pin(remote::run(&self, "source", uri, address, serve)).await
+        Box::pin(remote::run_source(&self, (uri, address), queue, channels)).await
     }
 
     async fn run_destination(
@@ -93,7 +92,8 @@ impl ShovelContext {
         let Some(address) = &uri.remote else {
             return Box::pin(local::run_destination(&self, uri, channels)).await;
         };
-        let serve = |client| remote::serve_destination(client, &spec.target, channels);
+        let serve =
+            async |client| Ok(remote::serve_destination(client, &spec.target, channels).await);
         Box::pin(remote::run(&self, "destination", uri, address, serve)).await
     }
 }

@@ -412,13 +412,6 @@ fn writer_sleeps_while_segments_are_being_freed() {
 }
 
 #[test]
-fn writer_sleeps_between_free_space_checks() {
-    let options = Options { disk_free_min: 1, ..options(Path::new(DIR)) };
-    let mut journal = InlineJournal::open(options, Arc::new(SimDisk::new(1))).unwrap().0;
-    assert_writer_sleeps(&mut journal, Duration::ZERO, true);
-}
-
-#[test]
 fn position_file_that_needs_space_does_not_stop_the_journal() {
     let sim = SimDisk::new(1);
     let disk: Arc<dyn Disk> = Arc::new(sim.clone());
@@ -454,7 +447,6 @@ fn copy_on_write_files_are_replaced_on_a_full_disk() {
     // Another program takes what is left.
     sim.set_capacity(sim.used_bytes());
     apply(&mut journal, &mut now, vec![release(1, 100, 100)]);
-    sim.set_capacity(u64::MAX);
     apply(&mut journal, &mut now, vec![release(1, 1, 99)]);
     for path in files() {
         assert!(!disk.open(&path, Access::Read).unwrap().is_copy_on_write(), "{}", path.display());

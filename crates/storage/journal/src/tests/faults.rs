@@ -190,26 +190,6 @@ fn full_disk_blocks_puts_but_not_releases() {
     journal.close(now).unwrap();
 }
 
-#[test]
-fn minimum_free_space_is_preserved() {
-    let disk = SimDisk::new(1);
-    disk.set_capacity(INITIAL_BYTES + 20 * SEGMENT_BYTES);
-    let options =
-        crate::options::Options { disk_free_min: 10 * SEGMENT_BYTES, ..options(Path::new(DIR)) };
-    let (mut journal, recovery) = InlineJournal::open(options, Arc::new(disk.clone())).unwrap();
-    drop(recovery);
-    for seq in 1..=1000 {
-        journal.submit(vec![put(1, seq, &payload(seq))]);
-    }
-    let now = journal.run_until_idle(Duration::ZERO, 100).unwrap();
-    assert!(journal.is_full());
-    assert!(disk.used_bytes() <= INITIAL_BYTES + 10 * SEGMENT_BYTES);
-    disk.set_capacity(u64::MAX);
-    journal.run_until_idle(now, 300).unwrap();
-    assert!(!journal.is_full());
-    assert_eq!(journal.durable(), journal.submitted());
-}
-
 /// A journal with live and dead records in several segments, closed or not.
 fn populated_disk(seed: u64, close: bool) -> SimDisk {
     let sim = SimDisk::new(seed);

@@ -58,13 +58,9 @@ pub(crate) struct ReclaimState {
     /// Creating a segment failed for lack of space or file descriptors, and none is free yet beyond
     /// the reserve.
     prepare_failed: bool,
-    /// Free space is below `disk_free_min`.
-    low_space: bool,
     reported_full: bool,
     /// Time of the next attempt to create a segment.
     retry_at: Option<Duration>,
-    /// Time of the next free space check. `None` if a check is due or checks are disabled.
-    space_check_at: Option<Duration>,
     /// Start of the wait for a segment to be freed instead of creating a new file.
     prepare_deferred_since: Option<Duration>,
     changed: bool,
@@ -111,17 +107,10 @@ impl ReclaimState {
         let delay = if self.reported_full { PLAN_INTERVAL } else { IDLE_PLAN_DELAY };
         let next_plan = next_plan.or(self.plan_pending.then_some(self.planned_at + delay));
         let prepare = self.prepare_deferred_since.map(|_| self.planned_at + PLAN_INTERVAL);
-        [
-            next_plan,
-            prepare,
-            self.retry_at,
-            self.retry_unreadable_at,
-            self.space_check_at,
-            self.measure_at,
-        ]
-        .into_iter()
-        .flatten()
-        .min()
+        [next_plan, prepare, self.retry_at, self.retry_unreadable_at, self.measure_at]
+            .into_iter()
+            .flatten()
+            .min()
     }
 }
 
@@ -205,9 +194,6 @@ impl Writer {
                 stats.scrub_passes += u64::from(outcome.ends_pass);
                 stats.damaged_files += outcome.damaged_files;
             }
-            JobResult::FreeSpace { free } => {
-                self.reclaim.low_space = free < self.options.disk_free_min;
-            }
         }
         drop(index);
         drop(deleted_file);
@@ -219,10 +205,9 @@ impl Writer {
     /// notice only later, after the records in that segment have been confirmed and replaced by
     /// further publishes.
     pub(super) fn check_next_segment_fits(&mut self, step: &mut StepOutput) -> io::Result<()> {
-        let needed = self.options.disk_free_min.saturating_add(self.options.segment_bytes);
         if self.free_segments <= self.options.total_reserve()
             && !self.reclaim.preparing
-            && self.disk.free_bytes(&self.options.dir)? < needed
+            && self.disk.free_bytes(&self.options.dir)? < self.options.segment_bytes
         {
             self.reclaim.prepare_failed = true;
             self.report_full(step);
@@ -231,7 +216,7 @@ impl Writer {
     }
 
     fn report_full(&mut self, step: &mut StepOutput) {
-        let full = self.reclaim.prepare_failed || self.reclaim.low_space;
+        let full = self.reclaim.prepare_failed;
         if full != self.reclaim.reported_full {
             self.reclaim.reported_full = full;
             step.full = Some(full);
@@ -246,7 +231,6 @@ impl Writer {
         let changed = std::mem::take(&mut index.segment_emptied) || changed;
         // Clear expired deadlines even if this pass cannot act on them, or the writer would spin.
         let retry = self.reclaim.retry_at.take_if(|at| now >= *at).is_some();
-        self.reclaim.space_check_at.take_if(|at| now >= *at);
         self.reclaim.measure_at.take_if(|at| now >= *at);
         if !changed && !retry && now < self.reclaim.planned_at + PLAN_INTERVAL {
             self.reclaim.plan_pending = true;
@@ -259,10 +243,6 @@ impl Writer {
                 self.plan_prepare(now, &mut index, step);
             }
             return;
-        }
-        if self.options.disk_free_min > 0 && self.reclaim.space_check_at.is_none() {
-            self.reclaim.space_check_at = Some(now + DISK_FULL_RETRY_DELAY);
-            self.submit_job(Job::CheckSpace, step);
         }
         if self.reclaim.retry_unreadable_at.take_if(|at| now >= *at).is_some() {
             for segment in &mut index.segments {

@@ -79,12 +79,12 @@ fn unconfirmed_message_is_not_counted_as_lost() {
 
 #[test]
 fn unwritten_messages_fail_the_run() {
-    // The messages exceed the socket buffers.
-    let options = "--consumers 0 --messages 2 --size 30000000 --stall 0.3";
+    // The messages exceed the socket buffers, which Linux can grow to 32 MiB and more.
+    let options = "--consumers 0 --messages 4 --size 30000000 --stall 0.3";
     let report = run(Fault::StopReading, options).unwrap();
-    assert!(report.published < 2 && report.stalled && !report.is_success(), "{report}");
+    assert!(report.published < 4 && report.stalled && !report.is_success(), "{report}");
     // Only written messages count as unconfirmed.
-    let report = run(Fault::StopReading, &format!("{options} --confirms 2")).unwrap();
+    let report = run(Fault::StopReading, &format!("{options} --confirms 4")).unwrap();
     assert_eq!(report.confirms.unwrap().unconfirmed, report.published);
 }
 

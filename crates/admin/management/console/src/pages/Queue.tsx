@@ -172,8 +172,8 @@ function Summary({ queue }: { queue: Queue }) {
       ) : isSetAsideStore(queue) ? (
         <>
           <Notice tone="idle">
-            The broker keeps these messages because nobody chose to discard them. Under Messages,
-            see why, remove the cause and replay them. You see only those whose source you may read.
+            These messages could not be delivered, and the broker has kept them. Under Messages, see
+            why, remove the cause and replay them. You see only those whose source you may read.
           </Notice>
           <Stats
             of={{ Messages: count(queue.messages), "Message bodies": bytes(queue.message_bytes) }}

@@ -2,15 +2,14 @@ import type { ComponentChildren } from "preact";
 import { send } from "../api/client";
 import type { ParkedResult, ParkedSelection, Queue } from "../api/types";
 import { plural } from "../lib/format";
-import { Action, Confirm, FormDialog } from "../ui/dialog";
+import { Action, FormDialog } from "../ui/dialog";
 import { Notice } from "../ui/layout";
 import { toast } from "../ui/toast";
 import { queuePath } from "./links";
+import { ConfirmRemoval } from "./loss";
 
-async function resolve(queue: Queue, action: "retry" | "skip", selection: ParkedSelection) {
-  const url = `${queuePath(queue)}/parked/${action}`;
+async function resolve(url: string, selection: ParkedSelection, done: string) {
   const { count } = await send<ParkedResult>("POST", url, selection);
-  const done = action === "retry" ? "retried" : "skipped";
   toast(`${plural(count, "parked message")} ${done}`, count ? undefined : "warn");
 }
 
@@ -32,17 +31,19 @@ export function ParkedActions(props: { queue: Queue; id: string; children: Compo
   return (
     <>
       <Retry queue={queue} label="Retry" selection={{ ids: [id] }} />
-      <Confirm
+      <ConfirmRemoval
         inRow
         label="Skip"
         title="Skip the parked message?"
-        onSubmit={() => resolve(queue, "skip", { ids: [id] })}
+        method="POST"
+        url={`${queuePath(queue)}/parked/skip`}
+        body={{ ids: [id] }}
+        onSubmit={(url) => resolve(url, { ids: [id] }, "skipped")}
       >
         <p>
-          <strong>1 message</strong>, with the ID {id}, will be permanently deleted. The group{" "}
-          {children} continues without it.
+          The group {children} continues without the message {id}.
         </p>
-      </Confirm>
+      </ConfirmRemoval>
     </>
   );
 }
@@ -53,7 +54,7 @@ function Retry(props: { queue: Queue; label: string; selection: ParkedSelection 
     <FormDialog
       title={selection.all ? "Retry all parked messages?" : "Retry the parked message?"}
       submit={label}
-      onSubmit={() => resolve(queue, "retry", selection)}
+      onSubmit={() => resolve(`${queuePath(queue)}/parked/retry`, selection, "retried")}
     >
       <p>A retried message has its full number of attempts, and stays first in its group.</p>
     </FormDialog>

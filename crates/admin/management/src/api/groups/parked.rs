@@ -1,6 +1,7 @@
 //! `/queues/VHOST/NAME/parked`: retrying or skipping the messages that have parked their groups.
 
-use model::groups::ParkedAction;
+use metadata::objects::queue::Queue;
+use model::groups::{GroupList, ParkedAction};
 use model::id::Seq;
 use model::scheduling::GroupSelection;
 use serde::{Deserialize, Serialize};
@@ -9,13 +10,15 @@ use utoipa::ToSchema;
 use super::{find_usable, no_groups};
 use crate::api::access::Access;
 use crate::api::context::RequestContext;
+use crate::api::loss::Removal;
 use crate::api::moves::parse_ids;
 use crate::api::router::{Route, handler};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
 
 pub(super) fn routes() -> [Route; 2] {
-    [handler!(retry), handler!(skip)].map(|handler| Route::new(Access::VhostPermission, handler))
+    let route = |handler| Route::new(Access::VhostPermission, handler);
+    [route(handler!(retry)), route(handler!(skip)).removes(Removal::Parked)]
 }
 
 /// Selects parked messages. Needs exactly one of the fields.
@@ -56,28 +59,50 @@ async fn skip(cx: RequestContext) -> ApiResult {
     resolve(&cx, ParkedAction::Skip).await
 }
 
-async fn resolve(cx: &RequestContext, action: ParkedAction) -> ApiResult {
-    let queue = find_usable(cx, "retrying or skipping parked messages").await?;
-    let ParkedSelection { ids, group, all } = cx.decode()?;
-    if cx.state.effective_queue(&queue).scheduling.groups.is_none() {
-        return Err(no_groups(&queue));
+/// The messages that a skip would delete. Beyond a full listing, every selected one counts.
+pub(in crate::api) async fn skipped(cx: &RequestContext, queue: &Queue) -> ApiResult<Vec<Seq>> {
+    let (_, mut seqs) = select(cx, queue, ParkedAction::Skip).await?;
+    let parked = list(cx, queue, GroupSelection::Parked).await?;
+    seqs.retain(|seq| parked.len() == GroupList::MAX_GROUPS || parked.contains(seq));
+    Ok(seqs)
+}
+
+/// The parked messages of the selected groups.
+async fn list(cx: &RequestContext, queue: &Queue, groups: GroupSelection) -> ApiResult<Vec<Seq>> {
+    // Nothing is parked before cluster version 2, whose commands older nodes cannot read.
+    if !cx.state.has_safeguards() {
+        return Ok(Vec::new());
     }
-    let (action, seqs) = match (ids, group, all.unwrap_or(false)) {
-        (Some(ids), None, false) => (action, parse_ids(&ids)?.into_iter().map(Seq).collect()),
+    let groups = cx.node.groups(queue.id, groups).await?.into_iter().flat_map(|list| list.groups);
+    Ok(groups.filter_map(|group| group.state.parked).collect())
+}
+
+async fn select(
+    cx: &RequestContext,
+    queue: &Queue,
+    action: ParkedAction,
+) -> ApiResult<(ParkedAction, Vec<Seq>)> {
+    let ParkedSelection { ids, group, all } = cx.decode()?;
+    if cx.state.effective_queue(queue).scheduling.groups.is_none() {
+        return Err(no_groups(queue));
+    }
+    match (ids, group, all.unwrap_or(false)) {
+        (Some(ids), None, false) => Ok((action, parse_ids(&ids)?.into_iter().map(Seq).collect())),
         (None, Some(key), false) => {
             let selection = GroupSelection::One(cx.node.group_id(key.as_bytes()));
-            let groups = cx.node.groups(queue.id, selection).await?.into_iter();
-            (action, groups.flat_map(|list| list.groups).filter_map(|it| it.state.parked).collect())
+            Ok((action, list(cx, queue, selection).await?))
         }
-        (None, None, true) if action == ParkedAction::Retry => (ParkedAction::RetryAll, Vec::new()),
-        _ => {
-            return Err(ApiError::bad_request(
-                "give exactly one of ids, group and, for a retry, all",
-            ));
+        (None, None, true) if action == ParkedAction::Retry => {
+            Ok((ParkedAction::RetryAll, Vec::new()))
         }
-    };
+        _ => Err(ApiError::bad_request("give exactly one of ids, group and, for a retry, all")),
+    }
+}
+
+async fn resolve(cx: &RequestContext, action: ParkedAction) -> ApiResult {
+    let queue = find_usable(cx, "retrying or skipping parked messages").await?;
+    let (action, seqs) = select(cx, &queue, action).await?;
     let mut count = 0;
-    // Nothing is parked before cluster version 2, whose command older nodes cannot read.
     if cx.state.has_safeguards() {
         count = cx.node.resolve_parked(&cx.user, &queue, action, seqs).await?.len();
     }

@@ -179,6 +179,16 @@ pub(in crate::api) fn loss(
         new.safeguards.is_none_or(|it| it.dead_letters == DeadLetterFallback::Discard)
             && ((retains_dead_letters(old) && !retains_dead_letters(new))
                 || (old.dead_letter_exchange.is_some() && new.dead_letter_exchange.is_none()));
+    // A store evicts down to a quarter of its limits when the next message arrives.
+    let exceeds = |old: Option<u64>, new: Option<u64>, used: fn(&QueueStats) -> u64| {
+        new.is_some_and(|new| {
+            old.is_none_or(|old| new < old) && stats.is_none_or(|it| used(it) > new / 4)
+        })
+    };
+    if new.safeguards.is_some_and(|it| it.is_store) {
+        let by_length = exceeds(old.max_length, new.max_length, |stats| stats.ready);
+        return (0, by_length || exceeds(old.max_bytes, new.max_bytes, |stats| stats.ready_bytes));
+    }
     let (old, new) = (limits(old), limits(new));
     let lowered = std::array::from_fn(|i| new[i].filter(|new| old[i].is_none_or(|old| *new < old)));
     let Some(stats) = stats else {

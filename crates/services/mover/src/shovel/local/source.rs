@@ -23,7 +23,7 @@ use crate::shovel::endpoint::{
     EndpointResult, MAX_COMMANDS_PER_BATCH, SourceChannels, SourceCommand, SourceEvent,
     TOUCH_INTERVAL,
 };
-use crate::shovel::exchange_queue::warn_refused;
+use crate::shovel::exchange_queue;
 use crate::shovel::stream::Position;
 
 /// Credit is given up if its deliveries do not arrive, for example because the queue has failed.
@@ -36,7 +36,7 @@ const CONSUMER_TIMEOUT_MS: i64 = 365 * 24 * 60 * 60 * 1000;
 pub(in crate::shovel) async fn run_source(
     cx: &ShovelContext,
     uri: &EndpointUri,
-    exchange_queue: Option<QueueTarget>,
+    mut exchange_queue: Option<QueueTarget>,
     channels: SourceChannels,
 ) -> EndpointResult {
     let mut connection = connect(cx, "source", uri).await?;
@@ -46,15 +46,20 @@ pub(in crate::shovel) async fn run_source(
             (name.clone(), ready.map_err(|error| failure("open queue", name, &error))?)
         }
         Origin::Exchange { name, binding_key, .. } => {
-            let queue = exchange_queue.as_ref();
-            let mut bound = bind_queue(&mut connection, queue, name, binding_key).await;
-            // A queue that exists keeps the backlog until the permission returns.
-            if let (Err(Error { code: code::ACCESS_REFUSED, .. }), Some(queue)) = (&bound, queue)
+            if let Some(queue) = &mut exchange_queue
                 && cx.gateway.router.state().queue(&uri.vhost, &queue.name).is_none()
+                && let Err(Error { code: code::ACCESS_REFUSED, .. }) =
+                    ensure_queue(&mut connection, queue).await
             {
-                bound = bind_queue(&mut connection, None, name, binding_key).await;
-                bound = bound.inspect(|_| warn_refused(&queue.name));
+                let arguments = exchange_queue::generated_queue_arguments();
+                let declared =
+                    connection.declare(QueueDeclare { arguments, ..durable_queue("") }).await;
+                let declared =
+                    declared.map_err(|error| failure("declare queue", &queue.name, &error))?;
+                exchange_queue::replace(cx, queue, declared.0).await?;
             }
+            let bound =
+                bind_queue(&mut connection, exchange_queue.as_ref(), name, binding_key).await;
             bound.map_err(|error| failure("bind a queue to exchange", name, &error))?
         }
     };

@@ -26,7 +26,6 @@ use crate::shovel::budget::{Charge, HeldMessage, MemoryRequest, ShovelBudget};
 use crate::shovel::endpoint::{
     MAX_COMMANDS_PER_BATCH, SourceChannels, SourceCommand, SourceEvent, TOUCH_INTERVAL,
 };
-use crate::shovel::exchange_queue::warn_refused;
 use crate::shovel::stream::{OFFSET_REFUSED, Position};
 
 /// Dead-lettering can make the properties larger than a frame, but not by this much.
@@ -55,16 +54,7 @@ pub(in crate::shovel) async fn serve(
             (declared, needs_check && !is_permanent(&mut client, queue).await?)
         }
         Origin::Exchange { name, binding_key, .. } => {
-            let queue = exchange_queue.as_ref();
-            let mut bound = bind_queue(&mut client, queue, name, binding_key).await;
-            if let Err(Error::Closed { code: code::ACCESS_REFUSED, .. }) = bound
-                && let Some(queue) = queue
-            {
-                client.reopen_channel().await?;
-                bound = bind_queue(&mut client, None, name, binding_key).await;
-                bound = bound.inspect(|_| warn_refused(&queue.name));
-            }
-            (bound?, false)
+            (bind_queue(&mut client, exchange_queue.as_ref(), name, binding_key).await?, false)
         }
     };
     let source = Source {
