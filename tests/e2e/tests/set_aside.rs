@@ -591,4 +591,27 @@ fn the_messages_of_an_exclusive_queue_stay_private_after_its_end() {
     drop(client);
     until("the queue ends", || api.get("queues/%2F/ann.own").status == 404);
     assert_eq!(stored(&add_user(&api, "ann")).len(), 0);
+    assert_eq!(api.put("queues/%2F/ann.own", &json!({"durable": true})).status, 201);
+    assert_eq!(run_move(&api, json!({"replay": true}))["skip_reasons"]["access_refused"], 1);
+}
+
+#[tokio::test]
+async fn a_shared_subscription_keeps_its_messages_for_a_member_that_was_cut_short() {
+    let builder = ClusterBuilder::new().size(1).listeners(&["mqtt"]);
+    let cluster = builder.set("mqtt.max_session_expiry", "\"3s\"").start();
+    let options = |client_id| mqtt::Options::new(cluster.listener(0, "mqtt"), client_id);
+    let api = cluster.api(0);
+    let mut keeper = options("keeper").session(u32::MAX).connect().await.unwrap();
+    let mut visitor = options("visitor").session(1).connect().await.unwrap();
+    for member in [&mut keeper, &mut visitor] {
+        member.subscribe("$share/g/jobs", QoS::AtLeastOnce).await.unwrap();
+    }
+    drop(keeper);
+    let session = "queues/%2F/mqtt-subscription-keeperqos1";
+    until("the session expires", || api.get(session).status == 404);
+    let mut office = options("office").connect().await.unwrap();
+    office.publish(mqtt::message("jobs", "job", QoS::AtLeastOnce)).await.unwrap();
+    visitor.next_message().await.unwrap();
+    drop(visitor);
+    await_stored(&api, &["job session_expired mqtt-shared-g/jobs"]);
 }

@@ -106,7 +106,7 @@ pub struct SkipReasons {
     pub queue_deleted: u64,
     /// Replay only: the source itself dead-lettered the message.
     pub same_queue: u64,
-    /// Replay only: the message came from an internal queue, or the MQTT session of another user.
+    /// Replay only: the message came from an internal or exclusive queue, or the MQTT session of another user.
     pub access_refused: u64,
 }
 

@@ -81,10 +81,16 @@ impl LossOptions {
 }
 
 fn describe(Loss { messages, queue_count, queues, .. }: &Loss) -> String {
-    let mut text = format!("Messages to remove: {messages}. Queues affected: {queue_count}.\n");
+    let count = |messages: u64, may_lose_more: bool| match (messages, may_lose_more) {
+        (_, false) => messages.to_string(),
+        (0, true) => "an unknown number".to_owned(),
+        (_, true) => format!("{messages} or more"),
+    };
+    let total = count(*messages, queues.iter().any(|queue| queue.may_lose_more));
+    let mut text = format!("Messages to remove: {total}. Queues affected: {queue_count}.\n");
     for QueueLoss { vhost, name, messages, may_lose_more } in queues {
-        let more = if *may_lose_more { " or more" } else { "" };
-        text += &escape_controls(&format!("  {messages}{more} from '{name}' in vhost '{vhost}'"));
+        let count = count(*messages, *may_lose_more);
+        text += &escape_controls(&format!("  {count} from '{name}' in vhost '{vhost}'"));
         text.push('\n');
     }
     text

@@ -179,12 +179,11 @@ impl Plan {
         };
         let is_delayed =
             label.is_some_and(|it| it.reason == model::set_aside::Reason::DelayedUnroutable);
-        let has_new_owner = label
-            .and_then(|it| it.owner)
-            .zip(model::mqtt::parse_session_queue(name))
-            .is_some_and(|(owner, (client_id, _))| {
-                state.session_owner(vhost, client_id).as_deref() != Some(owner)
-            });
+        // Another user may have the client ID by now, or the name of an exclusive queue.
+        let has_new_owner = label.and_then(|it| it.owner).is_some_and(|owner| {
+            let session = model::mqtt::parse_session_queue(name);
+            session.and_then(|(id, _)| state.session_owner(vhost, id)).as_deref() != Some(owner)
+        });
         match if is_delayed { state.delay_queue(vhost, name) } else { state.queue(vhost, name) } {
             None => skipped.queue_deleted += 1,
             // Its delay is negative now, so the exchange routes it at once.
@@ -441,8 +440,15 @@ impl<H: MoveHost> Transfer<H> {
             let (mut confirmed, mut stall) = (Vec::new(), None);
             // Cancellation does not interrupt this: a message whose confirm is ignored would be
             // duplicated.
-            for (number, target, receipt) in self.enqueue(&mut window) {
-                let (problem, timeout) = match receipt.await {
+            for (number, target, mut receipt) in self.enqueue(&mut window) {
+                let result = loop {
+                    if let Ok(result) = timeout(RetryDelay::MAX, &mut receipt).await {
+                        break result;
+                    }
+                    let reason = format!("target queue '{}' has not responded", target.name);
+                    self.status.send_modify(|status| status.waiting = Some(reason));
+                };
+                let (problem, timeout) = match result {
                     Ok(false) => ("is full", FULL_TIMEOUT),
                     Err(_) => {
                         self.count_possible_duplicates(1);

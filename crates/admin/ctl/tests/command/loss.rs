@@ -11,8 +11,8 @@ const LOSS: CannedResponse = (
         {"vhost":"/","name":"down","messages":0,"may_lose_more":true},
         {"vhost":"/","name":"q","messages":40,"may_lose_more":false}]}"#,
 );
-const COUNT: &str = "Messages to remove: 40. Queues affected: 2.\n  \
-    0 or more from 'down' in vhost '/'\n  40 from 'q' in vhost '/'\n";
+const COUNT: &str = "Messages to remove: 40 or more. Queues affected: 2.\n  \
+    an unknown number from 'down' in vhost '/'\n  40 from 'q' in vhost '/'\n";
 const DONE: CannedResponse = (200, r#"{"deleted":40}"#);
 /// The response of a version without previews.
 const UNKNOWN: CannedResponse = (404, r#"{"reason":"Not Found"}"#);

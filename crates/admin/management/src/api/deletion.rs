@@ -104,15 +104,18 @@ async fn read(cx: &RequestContext, queue: &Queue, range: SeqRange) -> ApiResult<
     read_page(cx, queue.id, Cursor::Range(range), 4 * BATCH_IDS, 0).await
 }
 
-/// Returns the number of messages that the request selects, and for a group the highest ID that it
-/// covers.
+/// Returns the number of messages that the request selects, and its mark: a hash of the IDs, or for a
+/// group the highest ID that it covers.
 pub(super) async fn count(
     cx: &RequestContext,
     queue: &Queue,
     removal: Removal,
 ) -> ApiResult<(u64, u64)> {
     let (mut count, mut members) = match select(cx, removal)? {
-        Selection::Ids(ids) => return Ok((deletable(cx, queue, &ids).await?.len() as u64, 0)),
+        Selection::Ids(ids) => {
+            let mark = ids.iter().copied().fold(0, loss::mix);
+            return Ok((deletable(cx, queue, &ids).await?.len() as u64, mark));
+        }
         Selection::Group(members) => (0, members),
     };
     while let Some(seqs) = members.read(cx, queue).await? {

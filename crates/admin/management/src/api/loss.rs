@@ -169,7 +169,7 @@ async fn assess(cx: &RequestContext, removal: Removal) -> ApiResult<Assessment> 
         Removal::Parked => {
             let queue = groups::find_usable(cx, "skipping parked messages").await?;
             let seqs = groups::parked::skipped(cx, &queue).await?;
-            let mark = seqs.iter().map(|seq| seq.0).max().unwrap_or(0);
+            let mark = seqs.iter().map(|seq| seq.0).fold(0, mix);
             let queues = vec![describe(&queue, seqs.len() as u64, false)];
             return Ok(Assessment { identity: identify(cx, &queue).await, mark, queues });
         }
@@ -255,12 +255,16 @@ async fn count(
             assessment.queues.push(describe(queue, messages, may_lose_more));
             // An equal count can hide arrivals that have replaced consumed messages.
             let entered = stats.and_then(|it| it.balance.as_ref()).map_or(0, |it| it.entered);
-            for part in [queue.id.0, entered, may_lose_more.into()] {
-                assessment.mark = (assessment.mark ^ part).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-            }
+            let parts = [queue.id.0, entered, may_lose_more.into()];
+            assessment.mark = parts.into_iter().fold(assessment.mark, mix);
         }
     }
     assessment
+}
+
+/// Adds `part` to a mark. Every version must compute the same result.
+pub(super) fn mix(mark: u64, part: u64) -> u64 {
+    (mark ^ part).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
 fn describe(queue: &Queue, messages: u64, may_lose_more: bool) -> QueueLoss {

@@ -204,6 +204,14 @@ async fn ids_do_not_apply_to_a_delayed_exchange_that_was_declared_again() {
 }
 
 #[tokio::test]
+async fn a_preview_of_ids_counts_those_that_exist_and_covers_no_others() {
+    let api = test_api();
+    declare(&api, "quorum", 3).await;
+    let (count, path) = preview(&api, "POST", DELETE, &json!({"ids": ["1", "9000"]})).await;
+    assert_eq!((count, api.post(&path, json!({"ids": ["2"]})).await.status), (1, 412));
+}
+
+#[tokio::test]
 async fn a_group_loses_only_the_messages_that_were_counted() {
     let api = test_api();
     declare(&api, "quorum", 7).await;

@@ -17,6 +17,9 @@ use crate::refusal::Result;
 use crate::state::{State, VhostState};
 use crate::store::record::Record;
 
+/// Marks a shared subscription that has lost a member to the maximum expiry.
+const CUT_SHORT: &str = "x-mqtt-member-expired";
+
 impl VhostState {
     /// Returns the claim that `claim` replaces.
     pub(crate) fn insert_claim(&mut self, claim: Arc<ClientClaim>) -> Option<Arc<ClientClaim>> {
@@ -181,24 +184,30 @@ impl State {
 
     /// Ends the shared subscription of a membership that was removed, if it has no bindings left.
     pub(super) fn drop_empty_group(&mut self, membership: &Binding, out: &mut Outcome) {
-        if let Destination::Queue(name) = &membership.destination
-            && self.bindings_to(&membership.vhost, &membership.destination).next().is_none()
-            && let Some(queue) = self.queue(&membership.vhost, name).cloned()
-            && !self.expires_with_member(&queue, membership)
-        {
-            self.drop_queue(&queue, out);
+        let Destination::Queue(name) = &membership.destination else { return };
+        let Some(group) = self.queue(&membership.vhost, name).cloned() else { return };
+        let is_empty =
+            self.bindings_to(&membership.vhost, &membership.destination).next().is_none();
+        match (is_empty, self.expires_with_member(&group, membership)) {
+            (true, false) => self.drop_queue(&group, out),
+            (false, true) => {
+                self.set_queue_argument(group.id, CUT_SHORT, Some(AMQPValue::Boolean(true)), out)
+            }
+            _ => {}
         }
     }
 
     /// Whether the session of `membership` ends at the node's maximum expiry, which is also that of
-    /// its `group`. The group is then left to expire too, so that it sets its messages aside.
+    /// its `group`, or expires after one that did. The group is then left to expire too, so that it
+    /// sets its messages aside.
     fn expires_with_member(&self, group: &Queue, membership: &Binding) -> bool {
         let expiry = |queue: &Queue| crate::arguments::integer(&queue.arguments, "x-expires");
         let member = membership.member_queue().and_then(|name| self.queue(&group.vhost, &name));
         self.has_safeguards()
             && member.is_some_and(|member| {
                 self.is_session_offline(member.id)
-                    && expiry(member).is_some_and(|own| Some(own) == expiry(group))
+                    && (group.arguments.contains_key(CUT_SHORT)
+                        || expiry(member).is_some_and(|own| Some(own) == expiry(group)))
             })
     }
 }

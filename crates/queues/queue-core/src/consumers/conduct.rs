@@ -11,7 +11,7 @@ use super::{Consumer, ConsumerSlot, Consumers};
 /// Stays at its default in a queue that assigns no blame.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Conduct {
-    pub(crate) has_acknowledged: bool,
+    pub(crate) has_settled: bool,
     /// The consumer was cancelled in a clean stop.
     pub(crate) is_stopping: bool,
     /// The latest rejections since the last acknowledgement, which a cancel would take back.

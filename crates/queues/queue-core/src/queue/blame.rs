@@ -82,7 +82,7 @@ impl Consumer {
     /// the reason for the stop, so the consumer must have worked before, and the message must not
     /// have ended many others.
     fn may_stop_with(&self, message: &Message) -> bool {
-        self.conduct.has_acknowledged && message.acquired_count < LOOPING_REQUEUES
+        self.conduct.has_settled && message.acquired_count < LOOPING_REQUEUES
     }
 
     /// Judges one of the `held` messages, which the consumer has requeued as failed.

@@ -50,11 +50,6 @@ impl Queue {
             let exit =
                 if outcome == Outcome::Accept { Exit::Acknowledged } else { Exit::Unreadable };
             self.balance.add_left(exit, messages);
-            if let Some(slot) = slot.filter(|_| messages > 0 && self.settings.assigns_blame()) {
-                let conduct = &mut self.consumers.at_mut(slot).conduct;
-                conduct.has_acknowledged = true;
-                conduct.rejected.clear();
-            }
         } else {
             let held = unsettled.len();
             let mut requeued = std::mem::take(&mut self.requeue_buffer);
@@ -77,6 +72,14 @@ impl Queue {
             }
             requeued.shrink_to(KEPT_CAPACITY);
             self.requeue_buffer = requeued;
+        }
+        let is_judged = self.unsettled_count < unsettled_before && self.settings.assigns_blame();
+        if let Some(slot) = slot.filter(|_| is_judged) {
+            let conduct = &mut self.consumers.at_mut(slot).conduct;
+            conduct.has_settled = true;
+            if matches!(outcome, Outcome::Accept | Outcome::Discard) {
+                conduct.rejected.clear();
+            }
         }
         match slot {
             Some(slot) => self.on_consumer_settled(now, slot, first, last),

@@ -260,6 +260,30 @@ fn workers_that_stop_after_each_job_fail_no_other() {
 }
 
 #[test]
+fn workers_that_stop_after_rejecting_a_job_fail_no_other() {
+    for settings in [0, 1, 2, 20].into_iter().flat_map(all_settings) {
+        for (prefetch, outcome) in
+            [(1, Outcome::Retry), (10, Outcome::Retry), (1, Outcome::Discard)]
+        {
+            let mut fixture = Fixture::new(settings.clone());
+            fixture.publish_many(6);
+            let end = End::RejectAndCancel;
+            let worker = Worker { consumers: 1, prefetch, is_concurrent: false, job_time: 0, end };
+            for id in 0..200 {
+                fixture.consume_prefetch(id, prefetch);
+                if let Some(&seq) = held(&fixture, id).first() {
+                    fixture.settle(id, seq, if seq == 1 { outcome } else { Outcome::Accept });
+                }
+                worker.stop(&mut fixture, &[id], 0);
+                fixture.advance(60_000);
+            }
+            let dead: Vec<u64> = fixture.queue.dead_letters().map(|(seq, _)| seq.0).collect();
+            assert_eq!(dead, [1], "{worker:?} {outcome:?} {settings:?}");
+        }
+    }
+}
+
+#[test]
 fn a_message_that_stops_one_experienced_worker_after_another_reaches_the_limit() {
     for end in [End::CancelAndClose, End::RejectAndCancel] {
         let mut fixture = Fixture::new(limited(Semantics::Quorum, 2));
