@@ -118,8 +118,9 @@ pub enum ApplyError {
 /// The notifications that a new state requires.
 #[derive(Clone, Copy)]
 struct Changes {
-    /// See [`needs_propagation`].
-    is_change: bool,
+    /// The index of the last entry that [`needs_propagation`]. Other nodes report only those, so a
+    /// later entry of the same batch must not be waited for.
+    awaited: Option<u64>,
     access_changed: bool,
     assignments_changed: bool,
 }
@@ -452,7 +453,7 @@ impl MetadataStore {
         entries: &[CommittedEntry],
     ) -> Result<(Vec<ApplyResult>, bool), ApplyError> {
         let (mut results, mut records) = (Vec::new(), Vec::new());
-        let (mut access_changed, mut assignments_changed, mut is_change) = (false, false, false);
+        let (mut access_changed, mut assignments_changed, mut awaited) = (false, false, None);
         let mut inner = self.inner.lock();
         for entry in entries.iter().filter(|entry| Some(entry.index) > self.loaded_index) {
             inner.applied.last = LogEnd { term: entry.term, index: entry.index };
@@ -491,7 +492,8 @@ impl MetadataStore {
                     match Command::decode(&bytes) {
                         Ok(command) => {
                             assignments_changed |= affects_assignments(&command);
-                            is_change |= needs_propagation(&command);
+                            awaited =
+                                needs_propagation(&command).then_some(entry.index).or(awaited);
                             self.apply_command(&mut inner, command)
                         }
                         Err(CommandDecodeError::Malformed(reason)) => Err(reject(&reason)),
@@ -519,8 +521,8 @@ impl MetadataStore {
         });
         leases.on_applied(&applied.state, lease_clock::now());
         // Publish once per batch, before any caller receives its result.
-        self.publish(applied, Changes { is_change, access_changed, assignments_changed });
-        Ok((results, is_change))
+        self.publish(applied, Changes { awaited, access_changed, assignments_changed });
+        Ok((results, awaited.is_some()))
     }
 
     fn apply_command(&self, inner: &mut Inner, command: Command) -> CommandResult {
@@ -547,7 +549,7 @@ impl MetadataStore {
     fn publish(&self, applied: &AppliedMetadata, changes: Changes) {
         let index = applied.last.index;
         self.read_lease.update(|table, now| {
-            if changes.is_change {
+            if let Some(index) = changes.awaited {
                 table.on_change(index, now);
             }
         });
@@ -600,7 +602,7 @@ impl MetadataStore {
         if !inner.starting {
             self.observer.before_publish(&self.local_node, &inner.applied.state, &outcome, false);
         }
-        let all = Changes { is_change: true, access_changed: true, assignments_changed: true };
+        let all = Changes { awaited: Some(index), access_changed: true, assignments_changed: true };
         self.publish(&inner.applied, all);
         Ok(inner.applied.dedup.clone())
     }

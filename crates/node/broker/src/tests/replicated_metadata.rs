@@ -105,6 +105,15 @@ async fn snapshot_restores_state_and_dedup_table() {
 }
 
 #[tokio::test]
+async fn a_change_is_awaited_at_its_own_index_whatever_follows_in_its_batch() {
+    let fixture = Fixture::start().await;
+    let node = &fixture.running.node;
+    let batch = [entry(100, SENDER, 1, &[vhost("a")]), entry(101, SENDER, 2, &[])];
+    node.metadata_store.apply_committed(&batch).unwrap();
+    assert_eq!(node.cluster.read_lease().last_change().index, 100);
+}
+
+#[tokio::test]
 async fn entry_with_unknown_version_is_an_error() {
     let fixture = Fixture::start().await;
     let newer = CommittedEntry { payload: Bytes::from_static(&[9, 9]), ..entry(1, SENDER, 1, &[]) };
