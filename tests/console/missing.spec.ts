@@ -210,10 +210,11 @@ test("the dead letter exchange of a message does not exist", async ({ ui, channe
   await solve(ui, async () => {
     const undeliverable = problem(ui, "Dead letters cannot be delivered");
     await expect(undeliverable).toContainText(
-      /The dead letter exchange does not exist.*exchange 'invoices\.dlx'; 1 dropped/,
+      /The dead letter exchange does not exist.*exchange 'invoices\.dlx'/,
     );
-    await undeliverable.getByRole("link", { name: "invoices" }).click();
-    await expect(ui.rows("recent discards")).toContainText(["Dead letter unroutable", "invoice-1"]);
+    const kept = problem(ui, "1 for 'invoices' (dead_letter_unroutable)");
+    await kept.getByRole("link", { name: "amq.set-aside" }).click();
+    await expect(ui.rows("messages")).toContainText(["invoice-1"]);
   });
 });
 

@@ -15,8 +15,8 @@ use model::set_aside::{REPLY_PRIORITY, Reason};
 use crate::browse::Page;
 use crate::view::queue::QueueStats;
 
-/// Removes the messages that `user` may not read from a page of a store. Whoever may read a message
-/// may also move or delete it.
+/// Removes the messages that `user` may not read from a page of a store. A user who may read a
+/// message may also move or delete it.
 ///
 /// # Errors
 /// Fails if the user's backend is unavailable.

@@ -370,9 +370,16 @@ impl<'a> Round<'a> {
             (Remedy::Consume, _) => return,
             (Remedy::Delete, _) => {
                 self.delete().await;
-                // Letters that outlive their exchange are set aside.
-                let purge = async || baseline::purge_store(operator.intact_node()).await;
-                return eventually("purge the store", purge).await;
+                if self.cause.is_fan_out() {
+                    // Letters that outlive their exchange are set aside, as space permits.
+                    eventually("purge the store", async || {
+                        baseline::purge_store(operator.intact_node()).await?;
+                        sleep(Duration::from_secs(5)).await;
+                        health_check(operator.intact_node(), "alarms").await
+                    })
+                    .await;
+                }
+                return;
             }
             (_, Cause::DeadLetters) => purge(format!("queues/%2F/{name}")).await,
             (_, Cause::DelayedMessages) => purge(format!("exchanges/%2F/{name}")).await,

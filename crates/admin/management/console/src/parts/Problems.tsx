@@ -218,6 +218,7 @@ const QUEUE_TABS: Record<string, string> = {
   consumer_stuck: "?tab=unacknowledged",
   message_redelivered_in_loop: "?tab=messages",
   group_parked: "?tab=groups&show=parked",
+  messages_set_aside: "?tab=messages",
   group_blocked: "?tab=groups",
   group_table_full: "?tab=groups",
 };
