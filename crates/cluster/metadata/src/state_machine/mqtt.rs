@@ -191,7 +191,7 @@ impl State {
         match (is_empty, self.expires_with_member(&group, membership)) {
             (true, false) => self.drop_queue(&group, out),
             (false, true) => {
-                self.set_queue_argument(group.id, CUT_SHORT, Some(AMQPValue::Boolean(true)), out)
+                self.set_queue_argument(group.id, CUT_SHORT, Some(AMQPValue::Boolean(true)), out);
             }
             _ => {}
         }

@@ -316,7 +316,7 @@ fn parked_groups_wait_for_an_operator_across_a_failover_a_restart_and_a_restore(
     worker.expect(["a2"]);
     let preview =
         fixture.ctl(&["skip_parked", queue, "--group=b", "--dry-run", "--formatter=json"]);
-    assert_eq!(preview.parse::<serde_json::Value>().unwrap()["messages"], 1);
+    assert_eq!(preview.parse::<Value>().unwrap()["messages"], 1);
     fixture.ctl(&["skip_parked", queue, "--group", "b"]);
     worker.expect(["b2"]);
     fixture.ctl(&["retry_parked", queue, "--all"]);
