@@ -32,7 +32,7 @@ pub(super) struct Grant {
 /// A log entry whose request waits for propagation.
 #[derive(Debug, Clone, Copy)]
 pub struct Change {
-    pub(super) index: u64,
+    pub index: u64,
     pub(super) applied_at: Millis,
 }
 
