@@ -98,16 +98,6 @@ warn_about_rabbitmq_files() {
   done
 }
 
-# Configuration errors are left for the node to report.
-warn_about_guest() {
-  settings=$(leveret config check "$@" 2>/dev/null) || true
-  # Imported definitions prevent the creation of the default user.
-  ! echo "$settings" | grep -q '^definitions.path = "[^"]' || return 0
-  if echo "$settings" | grep -q '^default_user = "guest"' && ! echo "$settings" | grep -q '^loopback_users = .*"guest"'; then
-    log "warning: the default user guest may log in from any host; set RABBITMQ_DEFAULT_USER and RABBITMQ_DEFAULT_PASS before the first start, or LEVERET_LOOPBACK_USERS=guest"
-  fi
-}
-
 case ${1:-} in
   leveret | rabbitmq-server) shift ;;
   '' | -*) ;;
@@ -137,7 +127,6 @@ if $starts_node; then
   check_rabbitmq_environment_file
   prepare_data_dir
   warn_about_rabbitmq_files
-  warn_about_guest "$@"
 fi
 
 if is_root; then exec setpriv --reuid 999 --regid 999 --clear-groups --no-new-privs leveret "$@"; fi

@@ -24,7 +24,8 @@ ADMIN = ("admin", secrets.token_hex(16))
 IMPORTED = ("imported", "only-for-this-test")
 GUEST = ("guest", "guest")
 ADMIN_ENV = {"RABBITMQ_DEFAULT_USER": ADMIN[0], "RABBITMQ_DEFAULT_PASS": ADMIN[1]}
-GUEST_WARNING = "guest may log in from any host"
+GUEST_ENV = {"RABBITMQ_DEFAULT_USER": "guest", "RABBITMQ_DEFAULT_PASS": "guest"}
+GUEST_WARNING = "default_pass is not set"
 STARTED = "Server startup complete"
 
 
@@ -169,27 +170,27 @@ def unwritable_volume_is_reported(work):
 
 
 def volume_at_mnesia_directory(_work):
-    check_persistence(GUEST, mounts={"/var/lib/rabbitmq/mnesia": NAME})
+    check_persistence(GUEST, env=GUEST_ENV, mounts={"/var/lib/rabbitmq/mnesia": NAME})
 
 
 def volume_at_node_directory(_work):
-    check_persistence(GUEST, mounts={"/var/lib/rabbitmq/mnesia/rabbit@mq": NAME})
+    check_persistence(GUEST, env=GUEST_ENV, mounts={"/var/lib/rabbitmq/mnesia/rabbit@mq": NAME})
 
 
 def volume_named_by_a_variable(_work):
-    node = check_persistence(GUEST, env={"RABBITMQ_MNESIA_BASE": "/data"}, mounts={"/data": NAME})
+    node = check_persistence(GUEST, env={**GUEST_ENV, "RABBITMQ_MNESIA_BASE": "/data"}, mounts={"/data": NAME})
     assert "data_dir=/data/leveret" in node.log()
 
 
 def volume_below_the_directory_named_by_a_variable(_work):
-    check_persistence(GUEST, env={"RABBITMQ_MNESIA_BASE": "/data"}, mounts={"/data/rabbit@mq": NAME})
+    check_persistence(GUEST, env={**GUEST_ENV, "RABBITMQ_MNESIA_BASE": "/data"}, mounts={"/data/rabbit@mq": NAME})
 
 
 def volume_named_in_a_file(work):
     # The unused TLS files fail `config check`, but not the start.
     text = "data_dir = /data/mq\nssl_options.certfile = /missing\nssl_options.keyfile = /missing\n"
     config = write(work / "rabbitmq.conf", text)
-    check_persistence(GUEST, mounts={"/data": NAME, "/etc/rabbitmq/rabbitmq.conf": config})
+    check_persistence(GUEST, env=GUEST_ENV, mounts={"/data": NAME, "/etc/rabbitmq/rabbitmq.conf": config})
 
 
 def environment_file_with_a_data_directory_is_refused(work):
@@ -198,10 +199,10 @@ def environment_file_with_a_data_directory_is_refused(work):
     assert docker("wait", node.id) == "78" and "not safe to ignore" in node.log()
 
 
-def remote_guest_is_allowed_with_a_warning(_work):
-    assert GUEST_WARNING in check_persistence(GUEST, mounts={"/var/lib/leveret": NAME}).log()
-    node = create(env={"LEVERET_LOOPBACK_USERS": "guest"}).await_startup()
-    assert is_refused(node.address(), GUEST) and GUEST_WARNING not in node.log()
+def remote_guest_needs_an_explicit_password(_work):
+    assert GUEST_WARNING not in check_persistence(GUEST, env=GUEST_ENV, mounts={"/var/lib/leveret": NAME}).log()
+    node = create().await_startup()
+    assert is_refused(node.address(), GUEST) and GUEST_WARNING in node.log()
 
 
 def data_created_elsewhere_is_used_and_guest_stays_local(work):
@@ -374,7 +375,7 @@ for test in (
     volume_below_the_directory_named_by_a_variable,
     volume_named_in_a_file,
     environment_file_with_a_data_directory_is_refused,
-    remote_guest_is_allowed_with_a_warning,
+    remote_guest_needs_an_explicit_password,
     data_created_elsewhere_is_used_and_guest_stays_local,
     entry_script_prepares_a_detached_node,
     testcontainers_starts_the_image,

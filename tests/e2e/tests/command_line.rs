@@ -209,3 +209,39 @@ async fn node_without_amqp_reports_its_other_listeners_and_clients() {
     let metrics = Api::new(node.metrics).request("GET", "/metrics", None).unwrap().text();
     assert!(metrics.contains("leveret_connections{protocol=\"MQTT 5-0\"} 1\n"), "{metrics}");
 }
+
+#[test]
+fn a_password_works_from_other_hosts_only_once_it_is_chosen() {
+    let builder =
+        || NodeBuilder::new().set("default_user", "admin").set("proxy.trusted", "127.0.0.1");
+    let log_in = |node: &Node| {
+        let (api, remote) = (Api::new(node.http), [("x-forwarded-for", "192.0.2.7")]);
+        api.login("admin", "guest")
+            .request_with_headers("GET", "/api/whoami", &remote, None)
+            .unwrap()
+    };
+    let start = |builder: NodeBuilder| {
+        let node = builder.spawn();
+        ctl(&node, "await_startup -t 60");
+        node
+    };
+    let node = start(builder());
+    let refusal = log_in(&node);
+    assert!(refusal.status == 401 && refusal.reason().contains("set default_pass"));
+    node.await_log("default_pass is not set");
+    ctl(&node, "change_password admin guest");
+    assert_eq!(log_in(&node).status, 200);
+
+    assert_eq!(log_in(&start(builder().set("default_pass", "guest"))).status, 200);
+
+    let path = node.temp_dir().join("definitions.json");
+    fs::write(
+        &path,
+        r#"{"users": [{"name": "admin", "password": "guest", "tags": "management"}]}"#,
+    )
+    .unwrap();
+    let defined = NodeBuilder::new()
+        .set("proxy.trusted", "127.0.0.1")
+        .set("definitions.path", path.to_str().unwrap());
+    assert_eq!(log_in(&start(defined)).status, 200);
+}

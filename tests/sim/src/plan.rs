@@ -178,6 +178,7 @@ impl Plan {
             format!("disk.free_limit={}", self.disk_free_limit),
             "data_dir=/data".into(),
             "loopback_users=[]".into(),
+            "default_pass=guest".into(),
         ]);
         if self.has_mqtt_and_stomp {
             settings.extend([

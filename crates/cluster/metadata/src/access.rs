@@ -101,6 +101,8 @@ pub enum LoginRefusal {
     InvalidToken(&'static str),
     /// The user may only connect from a loopback address.
     LoopbackOnly,
+    /// The password is the built-in one, which works only from a loopback address.
+    DefaultPassword,
 }
 
 impl LoginRefusal {
@@ -122,6 +124,10 @@ impl LoginRefusal {
                 "an authentication backend is unavailable".to_owned()
             }
             Self::LoopbackOnly => format!("user '{user}' can only connect via localhost"),
+            Self::DefaultPassword => format!(
+                "user '{user}' has the default password, which works only via localhost; run \
+                 `leveretctl change_password`, or set default_pass (RABBITMQ_DEFAULT_PASS) to it"
+            ),
         }
     }
 }

@@ -74,8 +74,9 @@ impl DefinitionFiles {
         Ok(Some(Self { path: path.clone(), body: joined, hash: format!("{:x}", hash.finalize()) }))
     }
 
-    pub(crate) fn has_users(&self) -> bool {
-        self.body.get("users").and_then(Value::as_array).is_some_and(|users| !users.is_empty())
+    pub(crate) fn user_names(&self) -> impl Iterator<Item = String> {
+        let users = self.body.get("users").and_then(Value::as_array).into_iter().flatten();
+        users.filter_map(|user| Some(user["name"].as_str()?.to_owned()))
     }
 
     /// Imports the files, waiting for a majority of the cluster if necessary.

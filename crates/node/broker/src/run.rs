@@ -74,9 +74,9 @@ async fn start_and_serve(
         Ok(definitions) => definitions,
         Err(error) => return fail_startup(&error),
     };
-    if !config.first_boot.is_user_explicit
-        && definitions.as_ref().is_some_and(DefinitionFiles::has_users)
-    {
+    let defined_users = &mut config.auth.backends.defined_users;
+    defined_users.extend(definitions.iter().flat_map(DefinitionFiles::user_names));
+    if !config.first_boot.is_user_explicit && !defined_users.is_empty() {
         config.first_boot.user = None;
     }
     platform.notify(ServiceState::Recovering);

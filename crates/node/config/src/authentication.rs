@@ -9,7 +9,7 @@ use super::keys::Settings;
 use super::{Auth, HttpMethod, Reject};
 
 impl Settings {
-    pub(super) fn auth(&self, reject: Reject<'_>) -> Auth {
+    pub(super) fn auth(&self, has_password: bool, reject: Reject<'_>) -> Auth {
         let anonymous_user = Some(self.auth.anonymous_user.clone()).filter(|user| user != "none");
         let parse = |name: &String| match name.as_str() {
             "PLAIN" => Some(SaslMechanism::Plain),
@@ -22,7 +22,9 @@ impl Settings {
             reject("auth.mechanisms", "no usable mechanism is enabled");
         }
         let loopback_users = self.logins.loopback_users.clone();
-        Auth { mechanisms, anonymous_user, loopback_users, backends: self.backends(reject) }
+        let is_password_implicit = !has_password && self.defaults.default_user.is_some();
+        let backends = AuthConfig { is_password_implicit, ..self.backends(reject) };
+        Auth { mechanisms, anonymous_user, loopback_users, backends }
     }
 
     fn backends(&self, reject: Reject<'_>) -> AuthConfig {
@@ -42,7 +44,13 @@ impl Settings {
         let uses = |backend| chain.iter().any(|entry| entry.uses(backend));
         let http = uses(Backend::Http).then(|| self.http_backend(&chain, reject));
         let oauth2 = uses(Backend::OAuth2).then(|| self.oauth2_backend(reject));
-        AuthConfig { chain, password_hashing: self.auth.password_hashing, http, oauth2 }
+        AuthConfig {
+            chain,
+            password_hashing: self.auth.password_hashing,
+            http,
+            oauth2,
+            ..AuthConfig::default()
+        }
     }
 
     fn http_backend(&self, chain: &[ChainEntry], reject: Reject<'_>) -> HttpConfig {

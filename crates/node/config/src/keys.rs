@@ -453,7 +453,7 @@ settings! {
         /// User created on the first boot with an empty data directory, with the administrator
         /// tag and full permissions. If empty, no user is created.
         default_user: Option<String> = "guest", OPTIONAL_TEXT;
-        /// Password of default_user.
+        /// Password of default_user. Unless this key is set, the default works only over loopback.
         default_pass: String = "guest", ANY_TEXT, secret;
         /// Default queue type of the virtual hosts that are created through this node without one,
         /// including default_vhost. Existing virtual hosts keep their default.

@@ -276,6 +276,18 @@ impl Config {
             let (origin, name) = (effective.origin("cluster.secret"), "cluster.secret".to_owned());
             effective.notices.push(rabbitmq::Notice { origin, name, outcome });
         }
+        let is_remote = |user: &String| !config.auth.loopback_users.contains(user);
+        if config.auth.backends.is_password_implicit
+            && config.definitions.path.is_none()
+            && config.first_boot.user.as_ref().is_some_and(is_remote)
+        {
+            let outcome = rabbitmq::Outcome::Warning(
+                "is not set, so default_user can log in only via localhost until its password is \
+                 changed; set default_pass or RABBITMQ_DEFAULT_PASS",
+            );
+            let (origin, name) = (Origin::Default, "default_pass".to_owned());
+            effective.notices.push(rabbitmq::Notice { origin, name, outcome });
+        }
         (config, effective)
     }
 }
@@ -320,7 +332,7 @@ impl EffectiveConfig {
         let cluster = settings.cluster(reject);
         settings.check_reconciliation(reject);
         let (listeners, proxy) = (settings.listeners(reject), settings.proxy(reject));
-        let auth = settings.auth(reject);
+        let auth = settings.auth(is_set("default_pass"), reject);
         let management = settings.management(&auth, reject);
         let tls = settings.tls(reject);
         let Settings {

@@ -54,7 +54,9 @@ fn render_reference_file() -> String {
         // `stringify!` wraps long lists.
         let default = key.default.replace('\n', " ");
         writeln!(text, "# Allowed: {}. Default: {default}.", key.kind.describe_allowed()).unwrap();
-        writeln!(text, "{} = {default}", key.name).unwrap();
+        // In a copy of this file, the line would count as the choice of that password.
+        let comment = if key.name == "default_pass" { "# " } else { "" };
+        writeln!(text, "{comment}{} = {default}", key.name).unwrap();
     }
     text.push_str(
         "\n# The limits and operator policies of virtual hosts that are created through this node.\n\
@@ -126,7 +128,7 @@ fn reference_file_is_up_to_date_and_matches_defaults() {
     let present: Vec<&str> = entries.iter().map(|line| line.name.as_str()).collect();
     let mut missing: Vec<&str> = KEYS.iter().map(|key| key.name).collect();
     missing.retain(|name| !present.contains(name));
-    assert!(missing.is_empty(), "keys missing from the file: {missing:?}");
+    assert_eq!(missing, ["default_pass"], "keys missing from the file");
     let (config, _) = Config::from_entries(entries, Vec::new()).unwrap();
     let first_boot = super::FirstBoot { is_user_explicit: false, ..config.first_boot };
     assert_eq!(Config { first_boot, ..config }, Config::default());

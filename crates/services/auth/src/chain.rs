@@ -1,5 +1,6 @@
 //! Tries the configured backends in order.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use metadata::objects::user::User;
 use metadata::refusal::Refusal;
 use metadata::state::State;
 
-use crate::config::{AuthConfig, Backend, ChainEntry};
+use crate::config::{AuthConfig, Backend, ChainEntry, DEFAULT_PASSWORD};
 use crate::http::{HttpBackend, HttpUser};
 use crate::oauth2::{OAuth2Backend, Token};
 use crate::password::Passwords;
@@ -59,6 +60,8 @@ enum Identity {
 pub struct Authenticator {
     chain: Vec<ChainEntry>,
     passwords: Passwords,
+    is_password_implicit: bool,
+    defined_users: BTreeSet<String>,
     http: Option<Arc<HttpBackend>>,
     oauth2: Option<OAuth2Backend>,
 }
@@ -79,6 +82,8 @@ impl Authenticator {
         Ok(Self {
             chain: config.chain,
             passwords: Passwords::new(config.password_hashing),
+            is_password_implicit: config.is_password_implicit,
+            defined_users: config.defined_users,
             http: config.http.map(HttpBackend::new).transpose()?.map(Arc::new),
             oauth2: config.oauth2.map(OAuth2Backend::new).transpose()?,
         })
@@ -133,6 +138,10 @@ impl Authenticator {
                     if is_restricted && !login.from_loopback {
                         return Err(LoginRefusal::LoopbackOnly);
                     }
+                    let is_internal = entry.authentication == Backend::Internal;
+                    if is_internal && !login.from_loopback && self.is_unchosen(state, login) {
+                        return Err(LoginRefusal::DefaultPassword);
+                    }
                     return Ok(principal);
                 }
                 Err(reason) => refusals.push(reason),
@@ -152,6 +161,15 @@ impl Authenticator {
             refusals.push(LoginRefusal::Undecided);
         }
         Err(refusals.into_iter().max().unwrap_or(LoginRefusal::UnknownUser))
+    }
+
+    /// Whether the verified password of `login` is one that no operator has chosen. The stored user
+    /// does not say so, because the rule must also cover the data of earlier releases.
+    fn is_unchosen(&self, state: &State, login: Login<'_>) -> bool {
+        self.is_password_implicit
+            && matches!(login.secret, Secret::Password(DEFAULT_PASSWORD))
+            && !self.defined_users.contains(login.user)
+            && state.user(login.user).is_some_and(|user| user.has_first_password())
     }
 
     /// The user of `claim`, only for publishing its will. Scopes cannot change, and were checked when

@@ -1,7 +1,11 @@
 //! The `auth.*` settings of the backends. `config/leveret.toml` documents defaults and bounds.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
+
+/// The default of `default_pass`.
+pub const DEFAULT_PASSWORD: &[u8] = b"guest";
 
 /// The backends of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -9,6 +13,10 @@ pub struct AuthConfig {
     /// In the order in which they are tried.
     pub chain: Vec<ChainEntry>,
     pub password_hashing: PasswordHashing,
+    /// Whether the first user has [`DEFAULT_PASSWORD`] only because none is configured.
+    pub is_password_implicit: bool,
+    /// The users whose passwords the definitions file sets.
+    pub defined_users: BTreeSet<String>,
     /// Present if the chain uses the HTTP backend.
     pub http: Option<HttpConfig>,
     /// Present if the chain uses the OAuth 2 backend.
@@ -21,6 +29,8 @@ impl Default for AuthConfig {
         Self {
             chain: vec![ChainEntry::INTERNAL],
             password_hashing: PasswordHashing::Sha256,
+            is_password_implicit: false,
+            defined_users: BTreeSet::new(),
             http: None,
             oauth2: None,
         }

@@ -267,3 +267,25 @@ fn plain_http_is_secure_only_on_loopback() {
         assert!(!is_secure_url(url), "{url}");
     }
 }
+
+#[tokio::test]
+async fn the_default_password_works_only_over_loopback_and_only_for_the_first_user() {
+    let (hashing_algorithm, password_hash) = hash_blocking(PasswordHashing::Sha256, b"guest");
+    let user =
+        DefaultUser { name: "admin".into(), password_hash, hashing_algorithm, tags: Vec::new() };
+    let mut state = State::new();
+    state.apply(boot::commands("/", user).remove(0)).unwrap();
+    let first = state.user("admin").unwrap().as_ref().clone();
+    let second = metadata::objects::user::User { name: "other".into(), ..first };
+    state.apply(Command::PutUser(second)).unwrap();
+    let config = AuthConfig { is_password_implicit: true, ..AuthConfig::default() };
+    let chain = Authenticator::new(config).unwrap();
+    let remote = login("admin", Secret::Password(b"guest"));
+    assert_eq!(
+        chain.authenticate(&state, remote).await.unwrap_err(),
+        LoginRefusal::DefaultPassword
+    );
+    for login in [Login { from_loopback: true, ..remote }, Login { user: "other", ..remote }] {
+        assert!(chain.authenticate(&state, login).await.is_ok());
+    }
+}

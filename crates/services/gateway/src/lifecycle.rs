@@ -8,6 +8,7 @@ use amq_protocol_types::FieldTable;
 use auth::{Principal, Secret};
 use client_api::request::{Error, Reply, SaslCredentials};
 use client_api::status::ClientProtocol;
+use metadata::access::LoginRefusal;
 use metadata::command::Command;
 use metadata::objects::limit::{UserLimit, VhostLimit};
 use metadata::{access, arguments, limits};
@@ -77,6 +78,10 @@ impl Gateway {
         let user = login::authenticate(&self.cx, attempt).await.map_err(|refusal| {
             if refusal.is_temporary() {
                 return Error::unavailable("an authentication backend is unavailable; try again");
+            }
+            // The client has the right password, so the reason tells it nothing new.
+            if refusal == LoginRefusal::DefaultPassword {
+                return Error::access_refused(refusal.reason(user.map_or("", String::as_str)));
             }
             let text = format!(
                 "Login was refused using authentication mechanism {name}. For details see the \

@@ -175,6 +175,7 @@ async fn check_credentials(
         LoginRefusal::LoopbackOnly => {
             ApiError::not_authorised("User can only log in via localhost")
         }
+        LoginRefusal::DefaultPassword => ApiError::not_authorised(refusal.reason(user)),
         _ if refusal.is_temporary() => ApiError::unavailable(refusal.reason(user)),
         _ if has_no_metadata(node) => ApiError::unavailable(
             "this node has no metadata yet, so it knows no users: it is new or wiped, and has not \

@@ -26,6 +26,12 @@ impl User {
     /// The incarnation of a user whom a backend other than the metadata authorises.
     pub const EXTERNAL_INCARNATION: u64 = 0;
 
+    /// Whether the first boot may have created this user, and the password has not changed since.
+    /// Only the default virtual host can have an earlier incarnation.
+    pub fn has_first_password(&self) -> bool {
+        self.incarnation <= 2 && self.password_changes == 0
+    }
+
     /// Whether the user has exactly this tag. Tags implied by other tags do not count.
     pub fn has_tag(&self, tag: &str) -> bool {
         self.tags.iter().any(|candidate| candidate == tag)

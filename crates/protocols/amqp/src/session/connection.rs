@@ -140,7 +140,10 @@ impl Session {
             SaslMechanism::Anonymous => Some(SaslCredentials::Anonymous),
         };
         let Some(mechanism) = mechanism else {
-            self.refuse_login("malformed response");
+            self.refuse_login(&Error::access_refused(format!(
+                "Login was refused using authentication mechanism {}. The response is malformed.",
+                sasl.name()
+            )));
             return Ok(());
         };
         let client_properties = start_ok.client_properties;
@@ -166,16 +169,13 @@ impl Session {
 
     /// Closes with 403 if the client supports `authentication_failure_close`, and silently
     /// otherwise.
-    pub(super) fn refuse_login(&mut self, reason: &str) {
-        let mechanism = self.client.mechanism.map_or("PLAIN", SaslMechanism::name);
+    pub(super) fn refuse_login(&mut self, error: &Error) {
+        let reason = format!("login refused: {}", error.text);
         if self.client.supports_auth_failure_close {
-            let text = format!(
-                "Login was refused using authentication mechanism {mechanism}. For details see the broker logfile."
-            );
-            self.core.close_reason = Some(format!("login refused: {reason}"));
-            self.close_connection(&Error::new(code::ACCESS_REFUSED, text), (0, 0));
+            self.core.close_reason = Some(reason);
+            self.close_connection(error, (0, 0));
         } else {
-            self.linger(format!("login refused: {reason}"));
+            self.linger(reason);
         }
     }
 

@@ -114,7 +114,7 @@ impl Session {
     fn on_refused(&mut self, pending: &PendingRequest, error: Error) {
         match pending {
             PendingRequest::Authenticate if error.code == code::ACCESS_REFUSED => {
-                self.refuse_login(&error.text);
+                self.refuse_login(&error);
             }
             PendingRequest::Authenticate if error.code == code::INTERNAL_ERROR => {
                 self.login_failure = Some(Box::new(error));

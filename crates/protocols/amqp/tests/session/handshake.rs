@@ -173,7 +173,7 @@ fn malformed_responses_are_refused_logins() {
         let mut harness =
             login(mechanism, response, vec![SaslMechanism::Plain, SaslMechanism::Amqplain]);
         let text = format!(
-            "ACCESS_REFUSED - Login was refused using authentication mechanism {mechanism}. For details see the broker logfile."
+            "ACCESS_REFUSED - Login was refused using authentication mechanism {mechanism}. The response is malformed."
         );
         harness.expect_close(403, &text);
         assert!(harness.requests.is_empty());
@@ -185,10 +185,7 @@ fn refused_login_sends_close_to_capable_client() {
     let mut harness = awaiting_start_ok();
     harness.replies.push(Reply::Refused(Error::new(403, "user 'guest' - invalid credentials")));
     harness.send_method(0, start_ok(&capabilities()));
-    harness.expect_close(
-        403,
-        "ACCESS_REFUSED - Login was refused using authentication mechanism PLAIN. For details see the broker logfile.",
-    );
+    harness.expect_close(403, "ACCESS_REFUSED - user 'guest' - invalid credentials");
     assert!(!harness.session.wants_close());
     harness.send_method(
         0,
