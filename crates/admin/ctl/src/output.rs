@@ -33,9 +33,7 @@ impl Table {
             Formatter::Table | Formatter::PrettyTable => {
                 self.print_delimited(headers, "\t", format_cell, out)
             }
-            Formatter::Csv => {
-                self.print_delimited(headers, ",", |value| quote_csv(&format_cell(value)), out)
-            }
+            Formatter::Csv => self.print_delimited(headers, ",", format_csv_cell, out),
             Formatter::Json => {
                 let object = |row: &Vec<Value>| {
                     let pairs = self.columns.iter().cloned().zip(row.iter().cloned());
@@ -115,11 +113,17 @@ pub(crate) fn parse_json<T: DeserializeOwned>(text: &str) -> Result<T> {
         .map_err(|error| CommandError::data(format!("invalid JSON: {error}")))
 }
 
-fn quote_csv(text: &str) -> String {
-    if text.contains([',', '"', '\n']) {
+fn format_csv_cell(value: &Value) -> String {
+    let mut text = format_cell(value);
+    // A spreadsheet would evaluate such text, even in quotes.
+    if value.is_string() && text.trim_start().starts_with(['=', '+', '-', '@']) {
+        text.insert(0, '\'');
+    }
+    // Spreadsheets in many locales split at semicolons.
+    if text.contains([',', ';', '"', '\n']) {
         format!("\"{}\"", text.replace('"', "\"\""))
     } else {
-        text.to_owned()
+        text
     }
 }
 
@@ -148,6 +152,15 @@ mod tests {
     #[test]
     fn csv_is_quoted() {
         assert!(render(Formatter::Csv, true).contains("\"c,d\"\"e\","));
+    }
+
+    #[test]
+    fn csv_has_no_formulas() {
+        let cells = [json!("=1+1"), json!(" @a,b"), json!("a;=b"), json!(-1), json!("a-b")];
+        assert_eq!(
+            cells.each_ref().map(format_csv_cell),
+            ["'=1+1", "\"' @a,b\"", "\"a;=b\"", "-1", "a-b"]
+        );
     }
 
     #[test]

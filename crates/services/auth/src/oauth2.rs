@@ -156,23 +156,40 @@ fn validate(
     })
 }
 
+/// Keycloak's authorization services issue the second.
+const SCOPE_CLAIMS: [&str; 2] = ["scope", "authorization.permissions.scopes"];
+
 fn extract_scopes(config: &OAuth2Config, claims: &Claims) -> Scopes {
-    let names = config.additional_scope_claims.iter().map(String::as_str).chain(["scope"]);
-    let scopes = names
-        .flat_map(|name| strings(find_claim(claims, name)))
-        .flat_map(str::split_whitespace)
-        .filter_map(|scope| scope.strip_prefix(config.scope_prefix.as_str()));
+    let names = config.additional_scope_claims.iter().map(String::as_str);
+    let mut scopes = Vec::new();
+    for value in names.chain(SCOPE_CLAIMS).flat_map(|name| find_claims(claims, name)) {
+        // An object lists the scopes of each resource server, without their prefix.
+        let id = &config.resource_server_id;
+        let own = words(value.get(id)).map(|scope| format!("{id}.{scope}"));
+        scopes.extend(words(Some(value)).map(str::to_owned).chain(own));
+    }
+    let scopes = scopes.iter().filter_map(|scope| scope.strip_prefix(config.scope_prefix.as_str()));
     let variables =
         claims.iter().filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned())));
     Scopes::parse(scopes, variables.collect())
 }
 
-/// Finds a claim by its name, or else by a path such as `realm_access.roles`.
-fn find_claim<'a>(claims: &'a Claims, name: &str) -> Option<&'a Value> {
-    claims.get(name).or_else(|| {
-        let (first, rest) = name.split_once('.')?;
-        find_claim(claims.get(first)?.as_object()?, rest)
-    })
+/// Finds a claim by its name, or else by a path such as `realm_access.roles`, which can lead through
+/// lists of objects.
+fn find_claims<'a>(claims: &'a Claims, name: &str) -> Vec<&'a Value> {
+    if let Some(value) = claims.get(name) {
+        return vec![value];
+    }
+    let Some((first, rest)) = name.split_once('.') else { return Vec::new() };
+    let items = claims.get(first).into_iter().flat_map(|value| match value {
+        Value::Array(items) => items.as_slice(),
+        _ => std::slice::from_ref(value),
+    });
+    items.filter_map(Value::as_object).flat_map(|object| find_claims(object, rest)).collect()
+}
+
+fn words(claim: Option<&Value>) -> impl Iterator<Item = &str> {
+    strings(claim).into_iter().flat_map(str::split_whitespace)
 }
 
 /// The values of a claim that is a string or a list of strings.

@@ -9,6 +9,7 @@ use metadata::arguments::tables_equal;
 use metadata::objects::binding::{Binding, Destination};
 use metadata::objects::queue::Queue;
 use metadata::state::State;
+use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 use utoipa::ToSchema;
@@ -244,8 +245,18 @@ fn find(cx: &RequestContext, path: &BindingEndpoints) -> ApiResult<(Arc<Binding>
     let found = find_between(&cx.state, path);
     let key = cx.segment("key").ok_or_else(ApiError::not_found)?;
     let find_by_key = |key: &str| {
-        let mut bindings = found.iter().cloned().zip(describe(&found));
-        bindings.find(|(binding, body)| body.properties_key == key || binding.unique_key() == key)
+        // Tools escape different characters, so the routing keys are compared after decoding.
+        let decode = |key: &str| {
+            let (routing_key, hash) = key.split_once('~').unwrap_or((key, ""));
+            (
+                percent_decode_str(&routing_key.replace('+', " ")).collect::<Vec<_>>(),
+                hash.to_owned(),
+            )
+        };
+        let wanted = decode(key);
+        found.iter().cloned().zip(describe(&found)).find(|(binding, body)| {
+            decode(&body.properties_key) == wanted || decode(&binding.unique_key()) == wanted
+        })
     };
     find_by_key(&key.decoded).or_else(|| find_by_key(&key.raw)).ok_or_else(ApiError::not_found)
 }

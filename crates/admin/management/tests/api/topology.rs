@@ -102,6 +102,20 @@ async fn bindings_are_addressed_by_properties_key() {
 }
 
 #[tokio::test]
+async fn bindings_are_deleted_by_a_key_that_is_only_partly_escaped() {
+    let api = test_api();
+    api.put("queues/%2F/q", json!({})).await;
+    let path = "bindings/%2F/e/amq.topic/q/q";
+    for (key, segment) in
+        [("user:created", "user:created"), ("a@b=$c&d", "a@b=$c&d"), ("a+b", "a%2Bb")]
+    {
+        api.post(path, json!({"routing_key": key})).await;
+        assert_eq!(api.delete(&format!("{path}/{segment}")).await.status, 204, "{key}");
+        assert_eq!(api.get(path).await.json, json!([]));
+    }
+}
+
+#[tokio::test]
 async fn bindings_whose_properties_keys_collide_are_addressed_separately() {
     let api = test_api();
     api.put("queues/%2F/q", json!({})).await;

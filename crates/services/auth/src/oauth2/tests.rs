@@ -90,6 +90,20 @@ fn claims_supply_the_user_and_the_scopes() {
     assert_eq!(token.scopes.tags, ["monitoring", "management"]);
 }
 
+#[test]
+fn scopes_are_found_in_lists_of_objects_and_under_the_resource_server_id() {
+    let issuer = Issuer::new();
+    let tag = "mq.tag:monitoring";
+    for claims in [
+        json!({"authorization": {"permissions": [{"rsname": "a"}, {"scopes": [tag]}]}}),
+        json!({"realm": [7, {"roles": tag}]}),
+        json!({"realm": {"roles": {"mq": ["tag:monitoring"], "other": ["tag:administrator"]}}}),
+    ] {
+        let token = issuer.verify(&issuer.sign(&claims)).unwrap();
+        assert_eq!(token.scopes.tags, ["monitoring"], "{claims}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_step_of_the_clock_never_extends_a_token() {
     let issuer = Issuer::new();
