@@ -1,7 +1,7 @@
 //! Reads the settings of the authentication backends and of single sign-on.
 
 use auth::client::{is_secure_url, is_valid_url};
-use auth::config::{AuthConfig, Backend, ChainEntry, HttpConfig, OAuth2Config};
+use auth::config::{AuthConfig, Backend, ChainEntry, DEFAULT_PASSWORD, HttpConfig, OAuth2Config};
 use client_api::status::SaslMechanism;
 use management::config::SingleSignOn;
 
@@ -22,7 +22,9 @@ impl Settings {
             reject("auth.mechanisms", "no usable mechanism is enabled");
         }
         let loopback_users = self.logins.loopback_users.clone();
-        let is_password_implicit = !has_password && self.defaults.default_user.is_some();
+        // Any other value applies only to a first boot, so an existing user can still have the default.
+        let is_chosen = has_password && self.defaults.default_pass.as_bytes() == DEFAULT_PASSWORD;
+        let is_password_implicit = !is_chosen && self.defaults.default_user.is_some();
         let backends = AuthConfig { is_password_implicit, ..self.backends(reject) };
         Auth { mechanisms, anonymous_user, loopback_users, backends }
     }

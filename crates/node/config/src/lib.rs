@@ -277,7 +277,7 @@ impl Config {
             effective.notices.push(rabbitmq::Notice { origin, name, outcome });
         }
         let is_remote = |user: &String| !config.auth.loopback_users.contains(user);
-        if config.auth.backends.is_password_implicit
+        if effective.origin("default_pass") == Origin::Default
             && config.definitions.path.is_none()
             && config.first_boot.user.as_ref().is_some_and(is_remote)
         {

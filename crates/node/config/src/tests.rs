@@ -518,3 +518,13 @@ fn only_a_node_that_no_member_can_dial_starts_alone() {
     assert!(!with_secret("cluster.discovery.size = 1\ncluster.discovery.addresses = \"mq:1\""));
     assert!(!with_secret("cluster.discovery.size = 1\ncluster.peers = [\"other@mq:1\"]"));
 }
+
+#[test]
+fn only_the_default_password_itself_counts_as_its_choice() {
+    for (text, is_implicit) in
+        [("", true), ("default_pass = 'other'", true), ("default_pass = 'guest'", false)]
+    {
+        let (config, _) = from_file(text).unwrap();
+        assert_eq!(config.auth.backends.is_password_implicit, is_implicit, "{text}");
+    }
+}
