@@ -581,6 +581,10 @@ impl Forwarder {
             self.record_drop(cx, source, reason, Some(routed.content.message()));
             return self.finish(letter.seq);
         }
+        // The store may have appeared since the earlier letters were routed.
+        if letter.set_aside.is_some() && self.unroutable.iter().any(|it| it.set_aside.is_some()) {
+            return self.wait_for_store(cx, source, letter);
+        }
         let mut fanout = self.fanouts.remove(&letter.seq).unwrap_or_default();
         if let Some(index) = fanout.targets.iter().position(|target| Some(*target) == obsolete) {
             fanout.targets.remove(index);
