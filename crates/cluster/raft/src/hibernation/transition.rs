@@ -52,8 +52,12 @@ async fn run_as_leader(raft: &Raft, vote: Vote) -> Result<(), String> {
     raft.run();
     let request = VoteRequest::new(vote, Some(log_id(vote.leader_id.term, u64::MAX)));
     let response = raft.vote(request).await.map_err(|error| error.to_string())?;
+    // openraft does not promise that granting this vote makes a leader. A peer may have deposed it.
+    let leads =
+        raft.with_raft_state(move |it| it.server_state.is_leader() || *it.vote_ref() != vote);
+    let leads = leads.await.map_err(|error| error.to_string())?;
     raft.runtime_config().elect(raft.config().enable_elect);
-    response.vote_granted.then_some(()).ok_or_else(|| format!("failed to resume {vote}"))
+    (response.vote_granted && leads).then_some(()).ok_or_else(|| format!("failed to resume {vote}"))
 }
 
 /// Waits until openraft accepts leader operations in `term`, moves to a later term, or stops.
