@@ -9,7 +9,7 @@ services:
     ports:
       - "5672:5672" # AMQP
       - "15672:15672" # HTTP API
-      - "127.0.0.1:15692:15692" # metrics (unauthenticated)
+      - "127.0.0.1:15692:15692" # metrics
     environment:
       # The administrator that is created on first boot, instead of guest.
       LEVERET_DEFAULT_USER: admin

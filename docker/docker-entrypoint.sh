@@ -91,11 +91,6 @@ warn_about_rabbitmq_files() {
     log "warning: RabbitMQ's data in /var/lib/rabbitmq/mnesia is not read or changed; its users, queues and messages are not available until you migrate them (docs/migration.md)"
     break
   done
-  plugins=${RABBITMQ_ENABLED_PLUGINS_FILE:-/etc/rabbitmq/enabled_plugins}
-  [ -f "$plugins" ] || return 0
-  sed 's/%.*//' "$plugins" | grep -oE '[a-z][a-z0-9_]*' | while read -r plugin; do
-    rabbitmq-plugins list --minimal | grep -qx "$plugin" || log "warning: $plugins enables $plugin, which Leveret does not provide"
-  done
 }
 
 case ${1:-} in
@@ -120,6 +115,8 @@ case ${1:-} in
 esac
 LEVERET_DATA_DIR=${LEVERET_DATA_DIR:-$(select_data_dir "$configured")}
 export LEVERET_DATA_DIR
+# With a cookie, this lets other containers run join_cluster against this one.
+export RABBITMQ_DIST_PORT="${RABBITMQ_DIST_PORT:-25672}"
 marker=$LEVERET_DATA_DIR/.image-defaults
 select_config
 

@@ -14,6 +14,7 @@ scrape_configs:
   # Series per queue, for the backlog alerts. The name must end in "leveret-queues".
   - job_name: leveret-queues
     metrics_path: /metrics/detailed
+    basic_auth: {username: prometheus, password_file: /etc/prometheus/leveret-password}
     params:
       family: [queue_coarse_metrics, queue_consumer_count]
     static_configs: *nodes

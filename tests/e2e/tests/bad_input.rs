@@ -590,6 +590,30 @@ fn guest_is_restricted_to_loopback() {
     broker.node().await_log("can only connect via localhost");
 }
 
+#[test]
+fn importing_the_default_password_does_not_choose_it() {
+    let (other, node) =
+        (NodeBuilder::new().start(), NodeBuilder::new().set("loopback_users", "[]").start());
+    let api = e2e::http::Api::new(node.http);
+    let export = e2e::http::Api::new(other.http).get_json("definitions");
+    assert_eq!(api.post("definitions", &export).status, 204);
+    // A public host name marks the client as remote.
+    let remote = || {
+        use std::io::{Read as _, Write as _};
+        let (mut stream, mut response) =
+            (std::net::TcpStream::connect(node.http).unwrap(), Vec::new());
+        let headers = "host: broker.example.com\r\nauthorization: Basic Z3Vlc3Q6Z3Vlc3Q=";
+        write!(stream, "GET /api/whoami HTTP/1.1\r\n{headers}\r\nconnection: close\r\n\r\n")
+            .unwrap();
+        stream.read_to_end(&mut response).unwrap();
+        e2e::http::parse_response(&response).unwrap()
+    };
+    assert!(remote().reason().contains("default password"));
+    let chosen = serde_json::json!({"password": "guest", "tags": "administrator"});
+    assert_eq!(api.put("users/guest", &chosen).status, 204);
+    assert_eq!(remote().status, 200);
+}
+
 /// Returns a non-loopback address of this machine, without sending a packet.
 fn local_address() -> Option<std::net::IpAddr> {
     let socket = std::net::UdpSocket::bind("0.0.0.0:0").ok()?;

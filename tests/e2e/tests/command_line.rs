@@ -108,7 +108,7 @@ fn definitions_and_configuration_are_changed_through_the_control_socket() {
         "set_log_level none",
         "set_log_level warning",
         "set_vm_memory_high_watermark 0.5",
-        "set_vm_memory_high_watermark absolute 3G",
+        "set_vm_memory_high_watermark absolute 3Gi",
         "set_disk_free_limit 1MB",
     ] {
         ctl(&node, line);

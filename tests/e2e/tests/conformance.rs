@@ -332,7 +332,7 @@ fn alarms_block_only_publishers<S: Store>(cluster: &mut Cluster) {
     // A memory alarm blocks the whole connection, and a disk alarm only the queues of its node.
     let low_on_disk = format!("low on disk (node 'n0', queue '{}')", S::QUEUE);
     for (config, reason, field, limit) in [
-        ("memory.limit = 1", "low on memory", "mem_limit", 1_u64),
+        ("memory.limit = \"1B\"", "low on memory", "mem_limit", 1_u64),
         ("disk.free_limit = \"900TiB\"", low_on_disk.as_str(), "disk_free_limit", 900 << 40),
     ] {
         S::recreate(cluster);

@@ -624,3 +624,107 @@ fn forgotten_node_must_be_reset_before_rejoining() {
         "the node's classic queue must be deleted"
     );
 }
+
+#[test]
+fn rabbitmq_commands_join_an_empty_node_and_keep_a_refused_one_out_of_service() {
+    let mut cluster = ClusterBuilder::new().size(2).joining_node(0, 0).joining_node(1, 1).prepare();
+    cluster.node(0).start();
+    cluster.node(1).start();
+    let seed = format!("n0@{}", cluster.node(0).setting("listeners.peer"));
+    let api = cluster.api(1);
+    let run = |arguments: &[&str]| leveretctl(&api, arguments);
+    assert_eq!(api.put("queues/%2F/local", &json!({"durable": true})).status, 201);
+    let message = json!({"routing_key": "local", "payload": "m", "payload_encoding": "string", "properties": {}});
+    assert_eq!(api.post("exchanges/%2F/amq.default/publish", &message).status, 200);
+
+    assert!(run(&["force_reset"]).error.contains("run stop_app first"));
+    assert!(run(&["join_cluster", "n1@127.0.0.2:1"]).error.contains("set another node.name"));
+    assert_eq!(run(&["stop_app"]).code, 0);
+    assert!(run(&["reset"]).error.contains("the messages of 'local'"));
+    assert_eq!(run(&["join_cluster", &seed]).code, 65);
+    assert!(run(&["start_app"]).error.contains("join_cluster failed"));
+    assert!(!cluster.node(1).is_ready());
+    assert_eq!(run(&["revive"]).code, 0);
+    cluster.await_depth(1, "local", 1);
+
+    for command in ["stop_app", "force_reset", "start_app"] {
+        assert_eq!(run(&[command]).error, "", "{command}");
+    }
+    assert_eq!(api.get("queues/%2F/local").status, 404);
+
+    assert_eq!(cluster.api(0).put("queues/%2F/shared", &json!({"durable": true})).status, 201);
+    assert_eq!([run(&["stop_app"]).code, run(&["reset"]).code], [0, 0]);
+    let misnamed = run(&["--timeout", "5", "join_cluster", &seed.replace("n0@", "n7@")]);
+    assert!(misnamed.code == 75 && misnamed.error.contains("keeps trying"), "{misnamed:?}");
+    // It has no users now, so only its control socket answers.
+    let join = ["join_cluster", &*seed];
+    until("the join is corrected", || {
+        command(cluster.node(1), &format!("leveretctl join_cluster {seed}"))
+            .status()
+            .unwrap()
+            .success()
+    });
+    for command in [&["start_app"][..], &join] {
+        assert_eq!(run(command).error, "", "{command:?}");
+    }
+    cluster.await_formed();
+    assert_eq!(api.get("queues/%2F/shared").status, 200);
+    assert_eq!(run(&["stop_app"]).code, 0);
+    assert!(run(&["reset"]).error.contains("member of a cluster"));
+}
+
+#[test]
+fn previews_of_a_recovery_and_a_reincarnation_write_nothing() {
+    fn read_all(directory: &std::path::Path) -> Vec<(std::path::PathBuf, Vec<u8>)> {
+        let paths = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+        let read = |path: std::path::PathBuf| match std::fs::read(&path) {
+            Ok(bytes) => vec![(path, bytes)],
+            Err(_) if path.is_dir() => read_all(&path),
+            Err(_) => Vec::new(),
+        };
+        paths.flat_map(read).collect()
+    }
+    let mut cluster = ClusterBuilder::new().size(2).start();
+    cluster.channel(0).declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
+    cluster.kill(0);
+    let directory = cluster.node(0).directory.display().to_string();
+    let (before, setting) = (read_all(directory.as_ref()), format!("data_dir={directory}"));
+    for arguments in [
+        &["recover-metadata", "--from-this-node", "--set", &setting][..],
+        &["reincarnate", &directory],
+    ] {
+        let output =
+            std::process::Command::new(e2e::node::binary()).args(arguments).output().unwrap();
+        assert_eq!(output.status.code(), Some(64), "{output:?}");
+        assert!(read_all(directory.as_ref()) == before, "{arguments:?}");
+    }
+}
+
+#[test]
+fn publishers_that_retry_towards_a_silent_node_are_held_and_others_are_not() {
+    let mut cluster = ClusterBuilder::new()
+        .set("memory.limit", "256MiB")
+        .set("cluster.silence_timeout", "60s")
+        .start();
+    let silent = (cluster.metadata_leader().unwrap() + 1) % 3;
+    let healthy = (silent + 1) % 3;
+    cluster.channel(silent).declare_queue(1, "silent", DURABLE, &table! {}).unwrap();
+    cluster.channel(healthy).declare_queue(1, "healthy", DURABLE, &table! {}).unwrap();
+    let (api, body) = (cluster.api(healthy), vec![0; 2 << 20]);
+    let mut clients: Vec<_> = (0..20).map(|_| cluster.channel(healthy)).collect();
+    cluster.pause(silent);
+    for client in &mut clients {
+        client.publish(1, "", "silent", &Properties::default(), &body).unwrap();
+        client.flush().unwrap();
+    }
+    let mut late = cluster.channel(healthy);
+    until("a publisher of the silent queue is blocked", || {
+        late.publish(1, "", "silent", &Properties::default(), b"m").unwrap();
+        late.flush().unwrap();
+        let connections = api.get_json("connections");
+        connections.as_array().unwrap().iter().any(|it| it["state"] == "blocked")
+    });
+    let message = json!({"routing_key": "healthy", "payload": "m", "payload_encoding": "string", "properties": {}});
+    assert_eq!(api.post("exchanges/%2F/amq.default/publish", &message).status, 200);
+    cluster.resume(silent);
+}

@@ -178,7 +178,7 @@ fn a_recovery_from_an_earlier_copy_of_the_journal_keeps_the_newer_metadata() {
     assert!(output.status.success(), "{output:?}");
     let report = String::from_utf8_lossy(&output.stdout);
     assert!(report.contains("This node's journal has lost data"), "{report}");
-    assert!(report.contains("Repaired the metadata log from the metadata store"), "{report}");
+    assert!(report.contains("The metadata log is repaired from the metadata store"), "{report}");
     cluster.start(0);
     cluster.await_depth(0, "late", 0);
 }

@@ -128,7 +128,7 @@ fn http_and_cli_refuse_invalid_operations_without_side_effects() {
         let output = leveretctl(&cluster.api(1), &args);
         let printed: Value = serde_json::from_str(&output.stdout).unwrap_or_default();
         let printed: Value = printed.as_array().into_iter().flatten().map(row).collect();
-        if (output.code, &printed) != (69, &case.expected) {
+        if (output.code, &printed) != (3, &case.expected) {
             mismatches.push(format!("{:?}: {output:?}", case.cli_args));
         }
     }

@@ -60,6 +60,7 @@ impl Prometheus {
         for (host, target) in ["a", "b", "c"].into_iter().zip(targets) {
             config = config.replace(&format!("{host}.example.com:15692"), &target.to_string());
         }
+        config = config.replace("/etc/prometheus/leveret-password", "/dev/null");
         fs::write(directory.path().join("prometheus.yml"), config).unwrap();
         let rules = read("config/monitoring/alerts.yml");
         fs::write(directory.path().join("alerts.yml"), rules).unwrap();

@@ -191,7 +191,7 @@ fn a_forgotten_node_leaves_no_member_behind() {
     assert_eq!(forgotten.status, 200, "{}", forgotten.text());
     let rows = forgotten.json()["queues"].as_array().unwrap().clone();
     let lost = json!({"vhost": "/", "name": "alone", "size": 0, "result": "lost"});
-    assert_eq!((rows.len(), rows.last()), (6, Some(&lost)));
+    assert_eq!((rows.len(), rows.contains(&lost)), (7, true));
     for name in &names {
         assert_eq!(members(&cluster, 0, name), json!([NODE_NAMES[0], NODE_NAMES[1]]));
     }

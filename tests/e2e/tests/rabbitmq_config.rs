@@ -44,7 +44,7 @@ fn node_starts_from_the_files_and_variables_of_a_rabbitmq_container() {
 }
 
 #[test]
-fn definitions_are_imported_at_every_start_unless_unchanged() {
+fn restart_imports_only_the_definitions_that_have_changed() {
     let etc = tempfile::tempdir().unwrap();
     let users = json!({
         "users": [{"name": "ops", "password": "pw", "tags": ["administrator"]}],
@@ -56,22 +56,46 @@ fn definitions_are_imported_at_every_start_unless_unchanged() {
     write(etc.path(), "1-users", json!({"parameters": [upstream]}));
     node.spawn();
     assert_startup_fails(&mut node, "needs federation");
-    write(etc.path(), "1-users", users);
+    write(etc.path(), "1-users", &users);
     write(etc.path(), "2-queues.json", queue_definitions("q"));
     node.start_for("ops", "pw");
     let api = e2e::http::Api::new(node.http).login("ops", "pw");
     assert_eq!(api.get("users/guest").status, 404);
-    node.set("definitions.skip_if_unchanged", "true");
-    for expected in [200, 404] {
-        assert_eq!(api.delete("queues/%2F/q").status, 204);
+    assert_eq!(api.delete("queues/%2F/q").status, 204);
+    assert_eq!(
+        api.put("users/ops", &json!({"password": "new", "tags": "administrator"})).status,
+        204
+    );
+    let api = api.login("ops", "new");
+    for added in [None, Some("other")] {
+        if let Some(queue) = added {
+            write(etc.path(), "2-more.json", queue_definitions(queue));
+            write(
+                etc.path(),
+                "1-users",
+                users.to_string().replace(r#""administrator""#, r#""administrator","x""#),
+            );
+        }
         node.stop();
-        node.start_for("ops", "pw");
-        assert_eq!(api.get("queues/%2F/q").status, expected);
+        node.start_for("ops", "new");
+        assert_eq!(api.get("queues/%2F/q").status, 404);
     }
-    write(etc.path(), "2-queues.json", queue_definitions("other"));
+    assert_eq!(api.get("queues/%2F/other").status, 200);
+    assert_eq!(api.get_json("users/ops")["tags"], json!(["administrator", "x"]));
+    let binding = json!({"vhost": "/", "source": "amq.topic", "destination": "late", "destination_type": "queue", "routing_key": "k"});
+    for (file, contents) in [
+        ("2-bindings.json", json!({"bindings": [binding]})),
+        ("2-late.json", queue_definitions("late")),
+    ] {
+        write(etc.path(), file, contents);
+        node.stop();
+        node.start_for("ops", "new");
+    }
+    assert_eq!(api.get_json("bindings/%2F/e/amq.topic/q/late")[0]["routing_key"], "k");
+    node.set("definitions.skip_if_unchanged", "false");
     node.stop();
     node.start_for("ops", "pw");
-    assert_eq!(api.get("queues/%2F/other").status, 200);
+    assert_eq!(api.login("ops", "pw").get("queues/%2F/q").status, 200);
 
     node.stop();
     write(etc.path(), "3-broken.json", "{");

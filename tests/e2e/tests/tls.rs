@@ -232,3 +232,24 @@ fn peer_tls_requires_a_trusted_certificate() {
     assert_eq!(running(&cluster), 3);
     assert_eq!(cluster.channel(2).inspect_queue(1, "q").unwrap().messages, 0);
 }
+
+#[test]
+fn chain_is_completed_from_the_ca_file() {
+    let temp = tempfile::tempdir().unwrap();
+    let (root, inner) = (temp.path(), temp.path().join("inner"));
+    std::fs::create_dir(&inner).unwrap();
+    self_sign(root, "ca", "root");
+    let files = "-keyout inner/ca.key -out inner/ca.pem -CA ca.pem -CAkey ca.key";
+    openssl(root, &format!("req -x509 -newkey {ECDSA} -nodes {files} -days 2 -subj /CN=inner"));
+    issue_certificate(&inner, "server", "localhost");
+    let bundle = [root, &inner].map(|it| std::fs::read_to_string(it.join("ca.pem")).unwrap());
+    std::fs::write(root.join("bundle.pem"), format!("\u{feff}{}", bundle.concat())).unwrap();
+    let port = free_port();
+    let _node = NodeBuilder::new()
+        .set("listeners.amqps", format!("127.0.0.1:{port}"))
+        .set("tls.certificate", inner.join("server.pem").to_str().unwrap())
+        .set("tls.key", inner.join("server.key").to_str().unwrap())
+        .set("tls.ca", root.join("bundle.pem").to_str().unwrap())
+        .start();
+    assert!(handshake(root, port).contains("Verification: OK"));
+}

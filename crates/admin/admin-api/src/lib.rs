@@ -28,5 +28,8 @@ pub use api::AdminApi;
 /// The header in which the response to a policy change lists the nodes that have not applied it,
 /// separated by commas. It is absent if all have.
 pub const NODES_BEHIND: &str = "leveret-nodes-behind";
+
+/// The header of a listing that lacks the clients of these nodes, which did not respond.
+pub const NODES_MISSING: &str = "leveret-nodes-missing";
 /// The header with a sentence about a request that has succeeded, but does less than it seems to.
 pub const WARNING: &str = "x-leveret-warning";

@@ -127,6 +127,10 @@ requests! {
     Drain -> DrainReport, OPERATION;
     /// Leaves maintenance mode.
     Revive -> (), OPERATION;
+    /// Makes a node that is alone start empty, and then join `seed` if that is given.
+    Reset { seed: Option<String>, force: bool } -> (), OPERATION;
+    /// Like [`Revive`], unless a [`Reset`] with a seed has been refused.
+    StartApp -> (), OPERATION;
     /// Lists the warnings and errors that the node remembers, oldest first.
     RecentWarnings -> Vec<LogEvent>, QUERY;
     /// Lists the discards that the node remembers.

@@ -412,6 +412,6 @@ impl Progress {
         }
         let reason = "the command has finished, but the backup is incomplete; read the warnings \
             above, and keep the last complete backup";
-        Err(CommandError::new(Exit::Incomplete, reason))
+        Err(CommandError::incomplete(reason))
     }
 }

@@ -83,21 +83,13 @@ pub struct Arguments {
 
 /// The commands of RabbitMQ that cannot work, and what to do instead.
 const PROCEDURES: &[(&[&str], &str)] = &[
-    (
-        &["stop_app", "suspend_listeners"],
-        "run `drain` to stop serving clients, or `shutdown` to stop the node; to form a cluster, \
-         list its nodes in cluster_formation.classic_config or cluster.peers",
-    ),
+    (&["suspend_listeners"], "run `drain` to stop serving clients"),
     (&["resume_listeners"], "run `revive`"),
-    (
-        &["join_cluster", "update_cluster_nodes"],
-        "list the nodes in cluster.peers, or run `join` on a new node before its first start",
-    ),
+    (&["update_cluster_nodes"], "list the nodes in cluster.peers"),
     (
         &["force_boot"],
         "start a majority of the nodes; if they are lost for good, run `leveret recover-metadata`",
     ),
-    (&["force_reset"], "stop the node and run `reset DIRECTORY --force`"),
     (
         &["change_cluster_node_type"],
         "all nodes store the metadata on disk; see node.role for witnesses",
@@ -306,8 +298,8 @@ mod tests {
             };
             assert_eq!((connection.user.as_deref(), username.as_deref()), (login, listed));
         }
-        let error = parse("rabbitmqctl -q stop_app").unwrap_err().to_string();
-        assert!(error.contains("stop_app is not supported: run `drain`"), "{error}");
+        let error = parse("rabbitmqctl -q suspend_listeners").unwrap_err().to_string();
+        assert!(error.contains("suspend_listeners is not supported: run `drain`"), "{error}");
     }
 
     #[test]

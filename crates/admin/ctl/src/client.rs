@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use admin_api::body::ErrorBody;
 use admin_api::body::cluster::{Node, Overview};
-use admin_api::{NODES_BEHIND, WARNING};
+use admin_api::{NODES_BEHIND, NODES_MISSING, WARNING};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use model::address::short_node_name;
@@ -52,6 +52,8 @@ pub struct Client {
     connection: OnceLock<Connection>,
     /// The first [`NODES_BEHIND`] header that a response had.
     pub(crate) nodes_behind: OnceLock<String>,
+    /// The first [`NODES_MISSING`] header.
+    pub(crate) nodes_missing: OnceLock<String>,
     /// The first [`WARNING`] header.
     pub(crate) warning: OnceLock<String>,
 }
@@ -112,6 +114,7 @@ impl Client {
             allows_relay: false,
             connection: OnceLock::new(),
             nodes_behind: OnceLock::new(),
+            nodes_missing: OnceLock::new(),
             warning: OnceLock::new(),
         }
     }
@@ -285,7 +288,11 @@ impl Client {
             .map_err(|error| CommandError::new(Exit::Usage, error.to_string()))?;
         let response = agent.run(request).map_err(|error| endpoint.transport_error(&error))?;
         let status = response.status().as_u16();
-        for (name, first) in [(NODES_BEHIND, &self.nodes_behind), (WARNING, &self.warning)] {
+        for (name, first) in [
+            (NODES_BEHIND, &self.nodes_behind),
+            (NODES_MISSING, &self.nodes_missing),
+            (WARNING, &self.warning),
+        ] {
             if let Some(text) = response.headers().get(name).and_then(|it| it.to_str().ok()) {
                 first.get_or_init(|| text.to_owned());
             }
@@ -305,7 +312,7 @@ impl Client {
     fn explain_refusal(&self, refusal: &Response, url: &str, socket: Option<&str>) -> String {
         let user = self.options.user.as_deref().unwrap_or(GUEST);
         let cause = if refusal.is_error(NO_PERMISSION) {
-            format!("user '{user}' lacks a permission or tag at {url}: {}", refusal.reason())
+            format!("user '{user}' is not allowed to do this at {url}: {}", refusal.reason())
         } else {
             format!("cannot log in to {url} as '{user}': unknown user or wrong password")
         };

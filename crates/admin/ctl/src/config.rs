@@ -91,8 +91,7 @@ fn memory_limit(words: &[String]) -> Result<String> {
     Ok(if percent > 0.0 { format!("{percent}%") } else { "0".to_owned() })
 }
 
-/// Expands RabbitMQ's short binary units, such as `G` and `Gi`.
+/// Completes RabbitMQ's units, such as `G` and `Gi`. A number without one counts bytes.
 fn convert_size(size: &str) -> String {
-    let stem = size.strip_suffix('i').unwrap_or(size);
-    if stem.ends_with(['k', 'K', 'M', 'G', 'T']) { format!("{stem}iB") } else { size.to_owned() }
+    if size.ends_with(['b', 'B', '%']) { size.to_owned() } else { format!("{size}B") }
 }

@@ -1,9 +1,11 @@
 //! Export and import of definitions.
 
+use std::io::Read as _;
 use std::path::Path;
 use std::{fs, io};
 
 use admin_api::body::definitions::{ImportDryRun, ImportProgress, SkippedDefinition};
+use runtime::text;
 use serde_json::{Map, Value};
 use ureq::http::Method;
 
@@ -21,14 +23,24 @@ pub(crate) fn export(cx: &mut CommandContext<'_>, file: &Path) -> Result<()> {
     Ok(if file == STDIO { cx.out.write_all(text.as_bytes()) } else { fs::write(file, text) }?)
 }
 
+/// Reads a file of definitions, or standard input.
+pub(crate) fn read(file: &Path) -> Result<String> {
+    let mut bytes = Vec::new();
+    let text = if file == STDIO {
+        io::stdin().read_to_end(&mut bytes).and_then(|_| text::decode(&bytes).map(Into::into))
+    } else {
+        text::read(file)
+    };
+    text.map_err(|error| CommandError::io(file, &error))
+}
+
 pub(crate) fn import(
     cx: &mut CommandContext<'_>,
     file: &Path,
     loss: &LossOptions,
     skip_invalid: bool,
 ) -> Result<()> {
-    let text =
-        if file == STDIO { io::read_to_string(io::stdin()) } else { fs::read_to_string(file) }?;
+    let text = read(file)?;
     let body = Value::Object(parse_json::<Map<String, Value>>(&text)?);
     let path = if skip_invalid { "definitions?skip_invalid=true" } else { "definitions" };
     let request = (Method::POST, path, Some(&body));
@@ -54,11 +66,16 @@ pub(crate) fn import(
         Err(error) if error.exit == Exit::Timeout => return Err(incomplete(error)),
         Err(error) => return Err(error),
     };
-    for SkippedDefinition { object, vhost, reason } in skipped {
-        let place = if vhost.is_empty() { vhost } else { format!(" in vhost '{vhost}'") };
+    for SkippedDefinition { object, vhost, reason } in &skipped {
+        let place = if vhost.is_empty() { String::new() } else { format!(" in vhost '{vhost}'") };
         writeln!(cx.out, "{}", escape_controls(&format!("skipped {object}{place}: {reason}")))?;
     }
-    Ok(())
+    if skipped.is_empty() || skip_invalid {
+        return Ok(());
+    }
+    let reason =
+        format!("{} objects were not imported; --skip-invalid accepts that", skipped.len());
+    Err(CommandError::incomplete(reason))
 }
 
 /// Prints the progress of an import, and returns the objects that it has skipped.

@@ -17,7 +17,7 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &CheckCommand) -> Re
             cx.print_result("Ping succeeded")?;
         }
         CheckCommand::CheckAlarms => {
-            run_health_check(cx, "alarms", "no alarms are in effect in the cluster")?;
+            run_health_check(cx, "alarms", "no alarms are in effect on the reachable nodes")?;
         }
         CheckCommand::CheckLocalAlarms => {
             run_health_check(cx, "local-alarms", "no alarms are in effect on the node")?;
@@ -115,7 +115,7 @@ fn run_health_check(cx: &mut CommandContext<'_>, path: &str, success_message: &s
 }
 
 /// Runs the check at `path` below `/api/health/checks/`.
-fn check_health(cx: &CommandContext<'_>, path: &str) -> Result<()> {
+pub(crate) fn check_health(cx: &CommandContext<'_>, path: &str) -> Result<()> {
     let response = cx.client.get_response(&format!("health/checks/{path}"))?;
     if response.status == 503 {
         let mut reason = response.reason();

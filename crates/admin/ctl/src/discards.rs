@@ -6,7 +6,7 @@ use chrono::{DateTime, SecondsFormat};
 use serde_json::{Value, json};
 
 use crate::client::{decode, encode_segment, path};
-use crate::exit::{CommandError, Exit, Result};
+use crate::exit::{CommandError, Result};
 use crate::run::CommandContext;
 
 const COLUMNS: &str = "time source_type source reason count routing_key message_id \
@@ -31,7 +31,7 @@ pub(crate) fn list(
         return Ok(());
     }
     let reason = format!("the list lacks the discards of nodes that did not respond: {nodes}");
-    Err(CommandError::new(Exit::Incomplete, reason))
+    Err(CommandError::incomplete(reason))
 }
 
 fn print_table(cx: &mut CommandContext<'_>, discards: RecentDiscards) -> Result<()> {

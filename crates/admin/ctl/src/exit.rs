@@ -12,7 +12,7 @@ pub enum Exit {
     Success,
     /// 1: a search found nothing.
     NotFound,
-    /// 3: the command finished, but its result lacks messages.
+    /// 3: the command has done only a part of its work, and has said what is left.
     Incomplete,
     /// 64: invalid command line.
     Usage,
@@ -64,6 +64,10 @@ impl CommandError {
 
     pub(crate) fn data(reason: impl Into<String>) -> Self {
         Self::new(Exit::Data, reason)
+    }
+
+    pub(crate) fn incomplete(reason: impl Into<String>) -> Self {
+        Self::new(Exit::Incomplete, reason)
     }
 
     pub(crate) fn unavailable(reason: impl Into<String>) -> Self {

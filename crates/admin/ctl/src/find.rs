@@ -77,7 +77,7 @@ pub(crate) fn run(cx: &mut CommandContext<'_>, options: &FindOptions) -> Result<
         return Err(if all.is_complete() {
             CommandError::new(Exit::NotFound, reason)
         } else {
-            CommandError::new(Exit::Incomplete, format!("{reason}, but the search is incomplete"))
+            CommandError::incomplete(format!("{reason}, but the search is incomplete"))
         });
     }
     Ok(())

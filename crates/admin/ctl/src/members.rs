@@ -178,7 +178,7 @@ fn run_bulk(
     cx.print_columns(&items, columns)?;
     match failed {
         0 => Ok(()),
-        failed => Err(CommandError::unavailable(format!(
+        failed => Err(CommandError::incomplete(format!(
             "the operation failed for {failed} of {count} queues"
         ))),
     }
@@ -218,7 +218,7 @@ pub(crate) fn rebalance(cx: &mut CommandContext<'_>, body: &QueueSelection) -> R
     cx.print_columns(&report.nodes, &["Node name", "Number of quorum queues"])?;
     match report.failed {
         0 => Ok(()),
-        failed => Err(CommandError::unavailable(format!(
+        failed => Err(CommandError::incomplete(format!(
             "failed to transfer leadership of {failed} queues"
         ))),
     }

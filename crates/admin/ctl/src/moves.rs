@@ -60,7 +60,12 @@ pub(crate) fn run(
         MoveState::Failed => {
             Err(CommandError::unavailable(escape_controls(&status.error.unwrap_or_default())))
         }
-        MoveState::Cancelled => Err(CommandError::unavailable("the move was cancelled")),
+        MoveState::Cancelled => Err(CommandError::incomplete("the move was cancelled")),
+        MoveState::Completed
+            if status.skipped > 0 && options.limit.map(u64::from) != Some(status.moved) =>
+        {
+            Err(CommandError::incomplete(format!("{} messages were not moved", status.skipped)))
+        }
         MoveState::Running | MoveState::Cancelling | MoveState::Completed => Ok(()),
     }
 }

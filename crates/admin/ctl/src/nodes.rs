@@ -5,7 +5,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use admin_api::body::Named;
-use admin_api::body::cluster::{DrainReport, ForgetRequest, ForgetResult, Retirement};
+use admin_api::body::cluster::{
+    DrainReport, ForgetRequest, ForgetResult, Node, ResetRequest, Retirement,
+};
 use admin_api::body::members::QueueSelection;
 use journal::atomic_file;
 use journal::data_dir::{check_version, select_identity_file};
@@ -18,7 +20,7 @@ use ureq::http::Method;
 
 use crate::cli::NodeCommand;
 use crate::client::{Client, decode, encode_segment, error_for_status};
-use crate::diagnostics::check_running;
+use crate::diagnostics::{check_health, check_running};
 use crate::exit::{CommandError, Exit, Result};
 use crate::lifecycle::{self, retry};
 use crate::members::{MEMBER_COLUMNS, rebalance};
@@ -53,12 +55,19 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &NodeCommand) -> Res
             cx.client.put("cluster-name", &Named { name: name.clone() })?;
         }
         NodeCommand::Join { directory, peer } => join(cx, directory, peer)?,
-        NodeCommand::Reset { directory, force } => reset(cx, directory, *force)?,
+        NodeCommand::Reset { directory: Some(directory), force } => reset(cx, directory, *force)?,
+        NodeCommand::Reset { directory: None, force } => reset_running(cx, None, *force)?,
+        NodeCommand::ForceReset => reset_running(cx, None, true)?,
+        NodeCommand::JoinCluster { seed, .. } => join_cluster(cx, seed)?,
+        NodeCommand::StopApp => drop(post_action(cx, &cx.node_name()?, "drain")?),
         NodeCommand::AwaitStartup => retry(cx.arguments.timeout_or(300), || check_running(cx))?,
-        NodeCommand::StartApp => check_running(cx).map_err(|error| {
-            let advice = "start_app only checks the node; start it with its service manager";
-            CommandError::new(error.exit, format!("{}\n{advice}", error.reason))
-        })?,
+        NodeCommand::StartApp => {
+            // After a join, the credentials of this command may be unknown to the cluster.
+            if check_health(cx, "is-in-service").is_err() {
+                post_action(cx, &cx.node_name()?, "start")?;
+            }
+            retry(cx.arguments.timeout_or(60), || check_running(cx))?;
+        }
         NodeCommand::Wait { pid_file, pid } => lifecycle::wait(cx, pid_file.as_deref(), *pid)?,
         NodeCommand::AwaitOnlineNodes { count } => {
             cx.print_info(&format!("Will wait for at least {count} nodes to be running ..."))?;
@@ -87,6 +96,24 @@ pub(crate) fn bulk_client(cx: &CommandContext<'_>) -> Client {
 fn post_action(cx: &CommandContext<'_>, node: &str, action: &str) -> Result<Value> {
     let path = format!("nodes/{}/{action}", encode_segment(node));
     bulk_client(cx).post(&path, &json!({}))
+}
+
+fn join_cluster(cx: &mut CommandContext<'_>, seed: &str) -> Result<()> {
+    cx.print_info(&format!("Joining the cluster of {seed} ..."))?;
+    reset_running(cx, Some(seed.to_owned()), false)?;
+    let has_joined = || check_health(cx, "reached-target-cluster-size");
+    retry(cx.arguments.timeout_or(60), has_joined).map_err(|CommandError { exit, reason }| {
+        let nodes: Vec<Node> = cx.client.get("nodes").unwrap_or_default();
+        let cause = nodes.into_iter().find_map(|node| node.link_error).unwrap_or(reason);
+        let advice = "The node keeps trying. Repeat join_cluster with another seed, or run reset \
+                      and start_app to make it serve alone";
+        CommandError::new(exit, format!("cannot join {seed}: {cause}\n{advice}"))
+    })
+}
+
+fn reset_running(cx: &CommandContext<'_>, seed: Option<String>, force: bool) -> Result<()> {
+    let path = format!("nodes/{}/reset", encode_segment(&cx.node_name()?));
+    cx.client.post(&path, &ResetRequest { seed, force }).map(drop)
 }
 
 fn resolve_node(cx: &CommandContext<'_>, node: Option<&str>) -> Result<String> {
@@ -121,7 +148,7 @@ fn drain(cx: &mut CommandContext<'_>, node: &str) -> Result<()> {
     if cx.arguments.is_rabbitmq_alias() {
         return cx.print_result(&format!("Warning: {}", problems.join("; ")));
     }
-    Err(CommandError::unavailable(problems.join("; ")))
+    Err(CommandError::incomplete(problems.join("; ")))
 }
 
 fn retire(cx: &mut CommandContext<'_>, node: &str) -> Result<()> {

@@ -107,10 +107,8 @@ pub(crate) fn to_text(value: &Value) -> String {
     }
 }
 
-/// Parses JSON, ignoring a leading byte order mark.
 pub(crate) fn parse_json<T: DeserializeOwned>(text: &str) -> Result<T> {
-    serde_json::from_str(text.trim_start_matches('\u{feff}'))
-        .map_err(|error| CommandError::data(format!("invalid JSON: {error}")))
+    serde_json::from_str(text).map_err(|error| CommandError::data(format!("invalid JSON: {error}")))
 }
 
 fn format_csv_cell(value: &Value) -> String {

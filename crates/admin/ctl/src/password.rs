@@ -11,13 +11,14 @@ const MAX_LINE_BYTES: u64 = 4096;
 /// # Errors
 /// The exit status is `Usage` if the password is empty or too long.
 pub(crate) fn read(prompt: &str) -> Result<String> {
-    let mut line = String::new();
+    let (mut line, mut input) = (Vec::new(), io::stdin().lock().take(MAX_LINE_BYTES));
     if io::stdin().is_terminal() {
-        line = rpassword::prompt_password(prompt)?;
-    } else if io::stdin().lock().take(MAX_LINE_BYTES).read_line(&mut line)? as u64 == MAX_LINE_BYTES
-    {
+        line = rpassword::prompt_password(prompt)?.into_bytes();
+    } else if input.read_until(b'\n', &mut line)? as u64 == MAX_LINE_BYTES {
         return Err(CommandError::new(Exit::Usage, "the password on standard input is too long"));
     }
+    let line = runtime::text::decode(&line)
+        .map_err(|error| CommandError::data(format!("the password on standard input: {error}")))?;
     match line.lines().next() {
         None | Some("") => Err(CommandError::new(Exit::Usage, "no password on standard input")),
         Some(password) => Ok(password.to_owned()),

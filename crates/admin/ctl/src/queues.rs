@@ -8,7 +8,7 @@ use ureq::http::Method;
 
 use crate::browse::{self, list_pages};
 use crate::cli::{LossOptions, Paging, QueueCommand};
-use crate::client::{encode_segment, path};
+use crate::client::{decode, encode_segment, path};
 use crate::exit::{CommandError, Exit, Result};
 use crate::output::parse_json;
 use crate::run::CommandContext;
@@ -200,14 +200,15 @@ fn delete_messages(
     let Some(result) = loss.send(cx, &info, (Method::POST, path, Some(&body)))? else {
         return Ok(());
     };
-    cx.print_body(&result, |cx, DeletedMessages { deleted, not_deleted }| {
-        cx.print_result(&format!("Messages deleted: {deleted}"))?;
-        if not_deleted.is_empty() {
-            return Ok(());
-        }
-        let ids = not_deleted.join(",");
-        cx.print_result(&format!("Not deleted, because unacknowledged or gone: {ids}"))
-    })
+    let DeletedMessages { deleted, not_deleted } = decode(&result)?;
+    cx.print_body(&result, |cx, _: Value| {
+        cx.print_result(&format!("Messages deleted: {deleted}"))
+    })?;
+    if not_deleted.is_empty() {
+        return Ok(());
+    }
+    let ids = not_deleted.join(",");
+    Err(CommandError::incomplete(format!("not deleted, because unacknowledged or gone: {ids}")))
 }
 
 fn print_parked(cx: &mut CommandContext<'_>, done: &str, result: &Value) -> Result<()> {

@@ -128,8 +128,11 @@ fn execute(line: &CommandLine, out: &mut dyn Write) -> Result<()> {
             let file = rest.first().copied().map_or_else(|| line.require("file"), Ok)?;
             let failed = |error| CommandError::io(file.as_ref(), &error);
             if *action == "import" {
-                let body: Value = parse_json(&std::fs::read_to_string(file).map_err(failed)?)?;
-                client.post(&in_vhost("definitions"), &body)?;
+                let body: Value = parse_json(&crate::definitions::read(file.as_ref())?)?;
+                let skipped = &client.post(&in_vhost("definitions"), &body)?["skipped"];
+                if !skipped.is_null() {
+                    return Err(CommandError::incomplete(format!("not imported: {skipped:#}")));
+                }
                 format!("Uploaded definitions from \"{file}\"")
             } else {
                 let body: Value = client.get(&in_vhost("definitions"))?;

@@ -80,7 +80,7 @@ fn trigger(cx: &mut CommandContext<'_>) -> Result<()> {
     if failed.is_empty() {
         return Ok(());
     }
-    Err(CommandError::unavailable(format!(
+    Err(CommandError::incomplete(format!(
         "failed to trigger reconciliation on {}",
         failed.join(", ")
     )))

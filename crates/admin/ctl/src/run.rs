@@ -62,7 +62,9 @@ fn run_command(arguments: &Arguments, out: &mut dyn Write, err: &mut dyn Write) 
              earlier settings until it reaches a majority."
         )?;
     }
-    Ok(())
+    cx.client.nodes_missing.get().map_or(Ok(()), |nodes| {
+        Err(CommandError::incomplete(format!("left out the clients of {nodes}: no response")))
+    })
 }
 
 impl CommandContext<'_> {

@@ -15,7 +15,7 @@ pub(crate) mod router;
 
 mod access;
 mod activation;
-mod authentication;
+pub(crate) mod authentication;
 mod backup;
 mod bindings;
 mod browse;

@@ -12,6 +12,7 @@ pub mod properties;
 pub mod range;
 pub(crate) mod reserved;
 pub mod response;
+mod sentences;
 pub mod streaming;
 pub mod table;
 pub(crate) mod upload;

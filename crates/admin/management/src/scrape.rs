@@ -5,15 +5,20 @@ use std::sync::Arc;
 use admin_api::AdminApi;
 use admin_api::stats_query::StatsQuery;
 use admin_api::view::report::NodeReport;
-use axum::extract::Request;
+use axum::http::request::Parts;
 use axum::http::{Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use metadata::objects::exchange::Exchange;
 use metadata::pattern::Matcher;
+use model::address::ClientAddress;
 use model::id::NodeId;
 use prometheus::TEXT_FORMAT;
 
+use crate::api::authentication::check_credentials;
 use crate::clock::now_ms;
+use crate::http::client::ClientCertificate;
+use crate::http::credentials::Credentials;
+use crate::http::error::{ApiError, ApiResult};
 use crate::http::uri::Query;
 use crate::metrics::aggregated::{self, QueueSums};
 use crate::metrics::detailed::{self, Selection};
@@ -38,15 +43,38 @@ const PER_OBJECT_FAMILIES: [&str; 9] = [
 const QUEUE_INFO_FAMILIES: [&str; 3] =
     ["queue_coarse_metrics", "queue_metrics", "queue_consumer_count"];
 
-/// Handles a scrape request. No authentication is required.
-pub async fn handle(node: Arc<dyn AdminApi>, request: Request) -> Response {
-    let path = request.uri().path().trim_end_matches('/').to_owned();
-    let query = Query::parse(request.uri().query().unwrap_or_default());
-    if !matches!(*request.method(), Method::GET | Method::HEAD) {
+const NEEDS_LOGIN: &str = "these metrics name queues and clients; send the credentials of a user with \
+                           the tag monitoring, or scrape /metrics without credentials";
+
+/// Whether the client may see the names of objects.
+///
+/// # Errors
+/// Refuses credentials that are wrong, or whose user lacks the tag `monitoring`.
+pub(crate) async fn may_see_names(node: &dyn AdminApi, request: &Parts) -> ApiResult<bool> {
+    if request.extensions.get::<ClientAddress>().is_some_and(|it| it.is_local())
+        || request.extensions.get::<ClientCertificate>().is_some()
+    {
+        return Ok(true);
+    }
+    let headers = &request.headers;
+    let credentials = Credentials::from_bearer(headers).or(Credentials::from_headers(headers));
+    let Some(Credentials { user, password }) = credentials else { return Ok(false) };
+    let user = check_credentials(node, request, &user, Some(password.as_slice())).await?;
+    user.is_monitor().then_some(true).ok_or_else(|| ApiError::not_authorised(NEEDS_LOGIN))
+}
+
+/// Handles a scrape request.
+pub(crate) async fn handle(node: Arc<dyn AdminApi>, request: &Parts, has_names: bool) -> Response {
+    let query = Query::parse(request.uri.query().unwrap_or_default());
+    if !matches!(request.method, Method::GET | Method::HEAD) {
         return StatusCode::METHOD_NOT_ALLOWED.into_response();
     }
-    let mut families = MetricFamilies::default();
-    match path.as_str() {
+    let mut families =
+        if has_names { MetricFamilies::default() } else { MetricFamilies::without_names() };
+    match request.uri.path().trim_end_matches('/') {
+        "/metrics/per-object" | "/metrics/detailed" if !has_names => {
+            return ApiError::not_authenticated(NEEDS_LOGIN).into_response();
+        }
         "/metrics" => {
             identity::write(node.as_ref(), &mut families, "aggregated");
             write_common(node.as_ref(), &mut families, true).await;

@@ -238,6 +238,7 @@ async fn accept_clients(
             let client = Client::Network {
                 address: ClientAddress { ip: ready.remote.ip(), is_proxied: ready.is_proxied },
                 is_tls: ready.tls.is_some(),
+                has_certificate: ready.tls.as_ref().is_some_and(|tls| tls.certificate.is_some()),
                 proxies: transport.trusted_proxies.clone(),
                 permit,
             };
@@ -377,8 +378,11 @@ pub fn router(api: Api) -> Router {
 pub fn metrics_router(node: Arc<dyn AdminApi>) -> Router {
     let scrapes = Arc::new(Semaphore::new(MAX_CONCURRENT_SCRAPES));
     Router::new().fallback(move |request: Request| async move {
+        let (request, _) = request.into_parts();
+        // A throttled login must not hold a permit.
+        let has_names = scrape::may_see_names(&*node, &request).await?;
         let _permit = scrapes.acquire().await;
-        scrape::handle(node, request).await
+        Ok::<_, ApiError>(scrape::handle(node, &request, has_names).await)
     })
 }
 

@@ -1,4 +1,4 @@
-//! Login sessions: signed cookies that every node of a cluster can verify without shared state.
+//! Login sessions: signed cookies that every node of a cluster can verify. Only logouts are stored.
 //!
 //! A token is `USER.ISSUED_AT.SIGNATURE`: the user name in Base64, Unix milliseconds, and an
 //! HMAC-SHA256 in Base64. The signature also covers the user's incarnation and password hash, so a
@@ -14,6 +14,8 @@ use axum::http::{HeaderMap, header};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use metadata::boot::INTERNAL_CLUSTER_ID;
+use metadata::command::Command;
+use metadata::objects::parameter::{GlobalParameter, INTERNAL_PREFIX};
 use metadata::objects::user::User;
 use metadata::state::State;
 use ring::{aead, digest, hkdf, hmac};
@@ -24,6 +26,12 @@ use crate::http::credentials::Credentials;
 /// Separates the session key from other uses of the cluster secret.
 const KEY_SALT: &[u8] = b"leveret management session v1";
 const SEALING_INFO: &[&[u8]] = &[b"sealing"];
+/// The kind of the internal parameters that record logouts.
+const LOGOUT: &str = "logout.";
+/// The logouts that are kept for one user. Once there are this many, older sessions count as ended.
+const MAX_LOGOUTS: usize = 100;
+/// The longest `management.session_lifetime`. Raising that key must not revive a session.
+pub const MAX_LIFETIME_MS: u64 = 30 * 24 * 3_600_000;
 
 /// The keys that protect session tokens.
 #[derive(Debug)]
@@ -40,6 +48,39 @@ pub(crate) enum Session {
     Internal(Arc<User>),
     /// The credentials must be verified again.
     External(Credentials),
+}
+
+impl Session {
+    /// The start of the names of the parameters that record the logouts of the session's user.
+    fn logout_prefix(&self) -> String {
+        let user = match self {
+            Self::Internal(user) => &*user.name,
+            Self::External(credentials) => &credentials.user,
+        };
+        let hash = digest::digest(&digest::SHA256, user.as_bytes());
+        format!("{LOGOUT}{}.", URL_SAFE_NO_PAD.encode(&hash.as_ref()[..12]))
+    }
+
+    fn is_logged_out(&self, state: &State, issued_at_ms: u64) -> bool {
+        let prefix = self.logout_prefix();
+        let ended: Vec<u64> =
+            state.internal_parameters(&prefix).filter_map(|it| it.value.as_u64()).collect();
+        ended.contains(&issued_at_ms) || (ended.len() >= MAX_LOGOUTS && issued_at_ms < ended[0])
+    }
+
+    /// The commands that record a logout, and then delete the records that are no longer needed.
+    pub(crate) fn log_out(&self, state: &State, issued_at_ms: u64, now_ms: u64) -> Vec<Command> {
+        let prefix = self.logout_prefix();
+        let name = format!("{INTERNAL_PREFIX}{prefix}{issued_at_ms:016}").into();
+        let record = GlobalParameter { name, value: issued_at_ms.into() };
+        let surplus = (state.internal_parameters(&prefix).count() + 1).saturating_sub(MAX_LOGOUTS);
+        let expired = state.internal_parameters(LOGOUT).filter(|it| {
+            it.value.as_u64().is_none_or(|at| now_ms.saturating_sub(at) > MAX_LIFETIME_MS)
+        });
+        let old = state.internal_parameters(&prefix).take(surplus).chain(expired.take(2));
+        let deletions = old.map(|it| Command::DeleteGlobalParameter { name: it.name.clone() });
+        std::iter::once(Command::PutGlobalParameter(record)).chain(deletions).collect()
+    }
 }
 
 impl SessionKey {
@@ -108,15 +149,15 @@ impl SessionKey {
         format!("{name}.{now_ms}.{}", URL_SAFE_NO_PAD.encode(signature))
     }
 
-    /// Returns the session of the request's cookie, unless the cookie is missing, invalid or
-    /// older than `lifetime`. Does not check the user's tags or address.
+    /// Returns the session of the request's cookie and when it was issued, unless the cookie is
+    /// invalid, logged out or older than `lifetime`. Does not check the user's tags or address.
     pub(crate) fn verify(
         &self,
         state: &State,
         headers: &HeaderMap,
         lifetime: Duration,
         now_ms: u64,
-    ) -> Option<Session> {
+    ) -> Option<(Session, u64)> {
         let cookies = headers.get(header::COOKIE)?;
         // The cookies of other applications on the same host need not be ASCII.
         let cookies = String::from_utf8_lossy(cookies.as_bytes());
@@ -130,7 +171,8 @@ impl SessionKey {
                 keys.find_map(|key| key.verify_signed(state, token).or_else(|| key.open(token)))?;
             // The clock of the issuing node may be ahead.
             let age = Duration::from_millis(now_ms.saturating_sub(issued_at_ms));
-            (age < lifetime).then_some(session)
+            let is_live = age < lifetime && !session.is_logged_out(state, issued_at_ms);
+            is_live.then_some((session, issued_at_ms))
         })
     }
 }

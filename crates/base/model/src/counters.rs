@@ -230,8 +230,6 @@ pub struct GlobalCounters {
     pub queues: MessageCounters,
     /// Published messages on channels in confirm mode.
     pub received_confirm: u64,
-    /// Published messages routed to at least one queue.
-    pub routed: u64,
     /// Published messages, counted once per target queue.
     pub routed_copies: u64,
     /// Discarded and dead-lettered messages.

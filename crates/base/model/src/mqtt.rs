@@ -20,7 +20,8 @@ pub const OWNER_ARGUMENT: &str = "x-mqtt-owner";
 pub const OPTIONS_ARGUMENT: &str = "x-mqtt-subscription-opts";
 /// Followed by `GROUP/FILTER` in the filter of a shared subscription.
 pub const SHARE_PREFIX: &str = "$share/";
-const SESSION_QUEUE_PREFIX: &str = "mqtt-subscription-";
+/// The start of the names of [`session_queues`].
+pub const SESSION_QUEUE_PREFIX: &str = "mqtt-subscription-";
 /// The longest client ID that fits in a queue name, in bytes.
 pub const MAX_CLIENT_ID_BYTES: usize = 255 - SESSION_QUEUE_PREFIX.len() - "qos0".len();
 /// The largest state that a session may store, in bytes. Each belongs to a queue, so the limit on

@@ -5,11 +5,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::{fmt, io};
 
+pub mod preview;
 pub mod real;
 
-/// Returns the host's file system, or the simulated disk of the current [`Env`](crate::env::Env).
+/// Returns the host's file system, unless this thread runs a [`preview`] or has a simulated
+/// [`Env`](crate::env::Env).
 pub fn current() -> Arc<dyn Disk> {
-    crate::env::current().map_or_else(|| Arc::new(real::RealDisk) as _, crate::env::Env::disk)
+    let simulated = || crate::env::current().map(crate::env::Env::disk);
+    preview::current().or_else(simulated).unwrap_or_else(|| Arc::new(real::RealDisk))
 }
 
 /// A file system. Paths are used as given.

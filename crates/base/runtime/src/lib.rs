@@ -12,4 +12,5 @@ pub mod memory;
 pub mod net;
 pub mod sockets;
 pub mod task;
+pub mod text;
 pub mod time_budget;

@@ -121,6 +121,8 @@ table! {
         incoming: publishing = limit / 4,
         /// Requests that the backups of journal pairs have not acknowledged.
         pair_backlogs: publishing = limit / 4,
+        /// Publishes that wait for unresponsive queues. When it is full, their publishers are held.
+        stalled: publishing = limit / 8,
         /// Messages that are being moved to another queue.
         moves: publishing = limit / 16,
         /// Messages that shovels have received and that are not yet confirmed.

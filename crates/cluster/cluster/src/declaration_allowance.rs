@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use metadata::command::Command;
 use metadata::objects::Name;
+use metadata::objects::parameter::INTERNAL_PREFIX;
 use metadata::refusal::Refusal;
 use metadata::state::State;
 use parking_lot::Mutex;
@@ -65,7 +66,7 @@ impl DeclarationAllowance {
             Command::PutParameter(new) => {
                 growth(new, state.parameter(&new.component, &new.vhost, &new.name).map(Arc::as_ref))
             }
-            Command::PutGlobalParameter(new) => {
+            Command::PutGlobalParameter(new) if !new.name.starts_with(INTERNAL_PREFIX) => {
                 growth(new, state.global_parameter(&new.name).map(Arc::as_ref))
             }
             _ => return Ok(()),

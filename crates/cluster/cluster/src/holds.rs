@@ -4,6 +4,7 @@
 //! |---|---|
 //! | A node has marked a queue as the cause of a shortage | To that queue |
 //! | A node has an alarm | To the queues that cannot store a message without that node |
+//! | Too many publishes of this node wait for unresponsive queues | Of its clients to those queues |
 //! | This node has a memory alarm | Of all its connections, which would buffer them |
 //! | A virtual host has reached its storage limit | Of all its connections |
 
@@ -13,7 +14,7 @@ use metadata::objects::Name;
 use metadata::objects::queue::Queue;
 use metadata::state::State;
 use model::flow::{FlowCause, FlowReason};
-use model::id::NodeId;
+use model::id::{NodeId, QueueId};
 
 use crate::Cluster;
 use crate::alarms::ResourceReport;
@@ -24,6 +25,8 @@ pub struct Holds {
     pub(crate) local: ResourceReport,
     /// The last report of each connected peer.
     pub(crate) peers: BTreeMap<NodeId, ResourceReport>,
+    /// The unresponsive queues for which this node buffers no further publishes.
+    pub(crate) stalled: BTreeSet<QueueId>,
     /// The virtual hosts that have reached their storage limit.
     pub(crate) full_vhosts: BTreeSet<Name>,
     /// Those among them whose messages must not multiply.
@@ -37,6 +40,10 @@ impl Holds {
             return Some(FlowReason::MemoryAlarm);
         }
         self.full_vhosts.contains(vhost?).then_some(FlowReason::StorageLimit)
+    }
+
+    pub(crate) fn may_hold_queues(&self) -> bool {
+        !self.stalled.is_empty() || self.reports().any(|it| *it != ResourceReport::default())
     }
 
     pub(crate) fn reports(&self) -> impl Iterator<Item = &ResourceReport> {
@@ -72,6 +79,14 @@ impl Cluster {
     /// Why publishes to `queue` wait, apart from the holds [of a connection](Holds::of_connection).
     pub fn queue_hold(&self, state: &State, queue: &Queue) -> Option<FlowCause> {
         self.hold_except(state, queue, &[])
+    }
+
+    /// Like [`Self::queue_hold`], for a publish that this node has not buffered yet.
+    pub fn publisher_hold(&self, state: &State, queue: &Queue) -> Option<FlowCause> {
+        self.queue_hold(state, queue).or_else(|| {
+            let is_stalled = self.alarms.holds().stalled.contains(&queue.id);
+            is_stalled.then(|| FlowReason::QueueUnavailable.of_queue(&queue.name))
+        })
     }
 
     /// Like [`Self::queue_hold`], for messages that are removed from `source`. They do not fill a node

@@ -41,7 +41,7 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time between failed renewals, and between questions to the leader about a lagging node.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// The longest wait of a login for the lease. Clients abandon a handshake that takes much longer.
-const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
+pub const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a node that has lost its lease gets to apply a change of access. It covers an election
 /// or the transfer of leadership after a broken link.
 const CATCH_UP_TIME: Millis = Millis(5000);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use metadata::objects::Name;
-use model::id::NodeId;
+use model::id::{NodeId, QueueId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -52,7 +52,7 @@ impl ResourceAlarms {
         self.holds.borrow()
     }
 
-    /// Returns whether any node has an alarm or a marked queue. Takes no lock.
+    /// Returns whether any node has an alarm, or a queue is marked or stalled. Takes no lock.
     #[inline]
     pub fn may_hold_queues(&self) -> bool {
         self.may_hold_queues.load(Ordering::Acquire)
@@ -146,6 +146,15 @@ impl ResourceAlarms {
         self.update(|sources| (sources.marks, sources.is_disk_short) = (marks, is_disk_short));
     }
 
+    /// Records whether too many of this node's publishes wait for an unresponsive queue.
+    pub fn set_stalled(&self, queue: QueueId, is_stalled: bool) {
+        self.holds.send_modify(|holds| {
+            holds.stalled.remove(&queue);
+            holds.stalled.extend(is_stalled.then_some(queue));
+            self.may_hold_queues.store(holds.may_hold_queues(), Ordering::Release);
+        });
+    }
+
     /// Records whether the node's journal is out of space for messages.
     pub fn set_journal_full(&self, full: bool) {
         self.update(|sources| sources.journal_full = full);
@@ -166,11 +175,20 @@ impl ResourceAlarms {
         sources.disk_recoveries += u64::from(had_disk_alarm && !sources.combined().disk);
         let local = ResourceReport { alarms: sources.local(), marks: sources.marks.clone() };
         let (full_vhosts, paused_vhosts) = sources.storage.update();
-        let peers = sources.remote.clone();
-        let new = Holds { local: local.clone(), peers, full_vhosts, paused_vhosts };
-        let may_hold = new.reports().any(|report| *report != ResourceReport::default());
-        self.may_hold_queues.store(may_hold, Ordering::Release);
-        self.holds.send_if_modified(|old| std::mem::replace(old, new) != *old);
+        self.holds.send_if_modified(|holds| {
+            let (peers, stalled) = (sources.remote.clone(), std::mem::take(&mut holds.stalled));
+            let new = Holds {
+                local: local.clone(),
+                peers,
+                full_vhosts,
+                paused_vhosts,
+                ..Holds::default()
+            };
+            let is_changed = *holds != new;
+            *holds = Holds { stalled, ..new };
+            self.may_hold_queues.store(holds.may_hold_queues(), Ordering::Release);
+            is_changed
+        });
         self.local.send_if_modified(|old| std::mem::replace(old, local) != *old);
     }
 }

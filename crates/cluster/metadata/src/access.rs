@@ -3,8 +3,6 @@
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use serde_json::{Map, Value};
-
 use crate::access::topic::CompiledTopicPermission;
 pub use crate::access::topic::has_wildcard;
 use crate::objects::Name;
@@ -14,7 +12,9 @@ use crate::quoted;
 use crate::refusal::{Refusal, Result};
 use crate::state::{CompiledPermission, State};
 
+mod namesakes;
 pub mod password;
+mod policy;
 mod session;
 pub(crate) mod topic;
 
@@ -34,6 +34,8 @@ pub struct Access {
     /// The permissions of an external user. With neither, access was revoked and every check fails.
     external_permissions: Option<Arc<dyn ExternalPermissions>>,
     topic_permissions: Vec<Arc<CompiledTopicPermission>>,
+    /// Present if the user has topics of their own, and another name begins with theirs.
+    namesakes: Option<namesakes::TopicPermissions>,
     /// See [`Access::for_client`].
     client_id: Option<Name>,
 }
@@ -162,12 +164,12 @@ impl State {
         let record = self.users.get(user).ok_or_else(refusal)?;
         let vhost_state = self.vhosts.get(vhost).ok_or_else(refusal)?;
         let permission = vhost_state.permissions.get(user).ok_or_else(refusal)?;
-        let topic_permissions = vhost_state
-            .topic_permissions
-            .range((Arc::clone(&record.name), Name::from(""))..)
-            .take_while(|((owner, _), _)| *owner == record.name)
-            .map(|(_, compiled)| Arc::clone(compiled))
-            .collect();
+        let all = &vhost_state.topic_permissions;
+        let mut later = all.range((Arc::clone(&record.name), Name::from(""))..).peekable();
+        let own = std::iter::from_fn(|| later.next_if(|((owner, _), _)| *owner == record.name));
+        let topic_permissions: Vec<_> = own.map(|(_, compiled)| Arc::clone(compiled)).collect();
+        let has_namesake = later.next().is_some_and(|((next, _), _)| next.starts_with(user))
+            && topic_permissions.iter().any(|topic| topic.depends_on_user());
         Ok(Access {
             user: Arc::clone(record),
             user_backend: None,
@@ -176,6 +178,7 @@ impl State {
             permission: Some(Arc::clone(permission)),
             external_permissions: None,
             topic_permissions,
+            namesakes: has_namesake.then(|| all.clone()),
             client_id: None,
         })
     }
@@ -199,6 +202,7 @@ impl State {
             permission: None,
             external_permissions: Some(permissions),
             topic_permissions: Vec::new(),
+            namesakes: None,
             client_id: None,
         })
     }
@@ -405,29 +409,6 @@ impl Access {
         )))
     }
 
-    /// Applies [`Self::check_forwarding`] to the exchanges that a policy definition names.
-    pub fn check_policy(&self, state: &State, definition: &Map<String, Value>) -> Result {
-        let text = |key: &str| definition.get(key).and_then(Value::as_str);
-        match (text("dead-letter-exchange"), text("dead-letter-routing-key")) {
-            (Some(exchange), key) => self.check_forwarding(state, exchange, key)?,
-            (None, Some(_)) if self.permission.is_none() => {
-                return Err(Refusal::access_refused(format!(
-                    "the policy of external user '{}' must name the dead-letter-exchange to which \
-                     its dead-letter-routing-key applies",
-                    self.user.name
-                )));
-            }
-            (None, _) => {}
-        }
-        // The key also applies to queues whose argument names another exchange.
-        if let Some(key) = text("dead-letter-routing-key") {
-            for topic in &self.topic_permissions {
-                self.check_forwarding(state, &topic.permission.exchange, Some(key))?;
-            }
-        }
-        text("alternate-exchange").map_or(Ok(()), |name| self.check_forwarding(state, name, None))
-    }
-
     fn topic_permission(&self, exchange: &str) -> Option<&Arc<CompiledTopicPermission>> {
         self.topic_permissions.iter().find(|topic| &*topic.permission.exchange == exchange)
     }
@@ -465,7 +446,10 @@ impl Access {
                 Right::Read => permission.read.matches(name),
             },
             Resource::Topic { exchange, routing_key } => {
-                self.topic_permission(exchange).is_none_or(|topic| topic.allows(right, routing_key))
+                self.topic_permission(exchange).is_none_or(|topic| {
+                    topic.allows(right, routing_key)
+                        && !self.reaches_namesake(topic, right, routing_key)
+                })
             }
             Resource::MqttTopic { exchange, routing_key } => self
                 .topic_permission(exchange)

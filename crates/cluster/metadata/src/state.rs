@@ -18,7 +18,7 @@ use crate::objects::journal::Journal;
 use crate::objects::limit::{UserLimit, VhostLimit};
 use crate::objects::lock::Lock;
 use crate::objects::node::Node;
-use crate::objects::parameter::{GlobalParameter, Parameter};
+use crate::objects::parameter::{GlobalParameter, INTERNAL_PREFIX, Parameter};
 use crate::objects::permission::{Permission, TopicPermission};
 use crate::objects::policy::Policy;
 use crate::objects::queue::{Location, Queue, QueueKind};
@@ -430,8 +430,16 @@ impl State {
         self.global_parameters.get(name)
     }
 
+    /// The global parameters, except for the [internal](INTERNAL_PREFIX) ones.
     pub fn global_parameters(&self) -> impl Iterator<Item = &Arc<GlobalParameter>> {
-        self.global_parameters.values()
+        self.global_parameters.values().filter(|it| !it.name.starts_with(INTERNAL_PREFIX))
+    }
+
+    /// The [internal](INTERNAL_PREFIX) parameters whose names continue with `kind`, in name order.
+    pub fn internal_parameters(&self, kind: &str) -> impl Iterator<Item = &Arc<GlobalParameter>> {
+        let prefix = Name::from(format!("{INTERNAL_PREFIX}{kind}"));
+        let later = self.global_parameters.range(Name::clone(&prefix)..).map(|(_, it)| it);
+        later.take_while(move |it| it.name.starts_with(&*prefix))
     }
 }
 

@@ -68,6 +68,7 @@ impl Tls {
     /// Loads the files with blocking I/O.
     pub(crate) fn load(files: TlsFiles) -> Result<Self, TlsError> {
         let settings = TlsSettings {
+            intermediates: None,
             certificate: files.certificate,
             key: files.key,
             authorities: Some(files.authorities),

@@ -51,11 +51,13 @@ use gateway::Gateway;
 use gateway::deletion::delete_command;
 use gateway::login::{self, Attempt, Protocol};
 use journal_activation::status::JournalCopy;
+use metadata::access::password;
 use metadata::access::{Access, LoginRefusal};
 use metadata::command::Command;
 use metadata::limits::Limits;
 use metadata::objects::queue::Queue;
 use metadata::objects::user::HashingAlgorithm;
+use metadata::objects::user::User;
 use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::address::{ClientAddress, qualified_node_name};
@@ -143,6 +145,27 @@ impl AdminBackend {
         result.map(|outcome| outcome.created)
     }
 
+    /// Every export and backup has the default password, with another salt. Importing it must not
+    /// count as choosing it.
+    fn keep_default_password(&self, mut command: Command) -> Command {
+        if let Command::Atomic(parts) = command {
+            return Command::Atomic(
+                parts.into_iter().map(|it| self.keep_default_password(it)).collect(),
+            );
+        }
+        let is_default = |user: &User| password::verify(user, auth::config::DEFAULT_PASSWORD);
+        if let Command::PutUser(new) = &mut command
+            && let Some(old) = self.node.router.state().user(&new.name)
+            && old.has_first_password()
+            && is_default(old)
+            && is_default(new)
+        {
+            new.password_hash.clone_from(&old.password_hash);
+            new.hashing_algorithm = old.hashing_algorithm;
+        }
+        command
+    }
+
     /// The registration of an earlier boot proves nothing, because the node may have been downgraded.
     fn check_finalisation(&self, command: &Command) -> Result<(), Refusal> {
         let Command::RaiseVersion(_) = command else { return Ok(()) };
@@ -187,7 +210,7 @@ impl admin_api::AdminApi for AdminBackend {
     }
 
     fn submit_imported<'a>(&'a self, command: Command, by: &'a str) -> Answer<'a, bool> {
-        Box::pin(self.submit_audited(command, Limits::Import, by))
+        Box::pin(self.submit_audited(self.keep_default_password(command), Limits::Import, by))
     }
 
     fn dry_run(
@@ -209,8 +232,14 @@ impl admin_api::AdminApi for AdminBackend {
         Box::pin(async move {
             let source = from.unwrap_or(ClientAddress::direct(Ipv4Addr::UNSPECIFIED.into()));
             let secret = password.map_or(Secret::Session, Secret::Password);
-            let attempt =
-                Attempt { protocol: Protocol::Http, source, user, secret, client_id: None };
+            let attempt = Attempt {
+                protocol: Protocol::Http,
+                source,
+                user,
+                secret,
+                client_id: None,
+                vhost: None,
+            };
             login::authenticate(&self.node.gateway, attempt).await
         })
     }

@@ -35,6 +35,7 @@ impl<'a> Entry<'a> {
     pub(crate) fn announce(request: &AdminRequest, node: &str, by: &'a str) -> Self {
         let action = match request {
             AdminRequest::ReloadConfig(_) => "reload configuration of".to_owned(),
+            AdminRequest::Reset(it) => format!("reset the node, to join {:?}", it.seed),
             AdminRequest::Shutdown(_) => "shut down".to_owned(),
             AdminRequest::SetConfig(SetConfig { key, value })
                 if keys::find(key).is_some_and(|key| key.reloadable) =>

@@ -154,10 +154,11 @@ impl ConfigSources {
         translation.append(rabbitmq::translate_environment(&host));
         let Translation { mut entries, notices, mut errors } = translation;
         entries.splice(..0, rabbitmq::default_data_dir(&host));
-        entries.extend(sources::parse_environment(host.variables.into_iter()));
+        entries.extend(sources::parse_environment(host.variables.clone().into_iter()));
         let (parsed, parse_errors) = sources::parse_command_line(&self.set);
         entries.extend(parsed);
         errors.extend(parse_errors);
+        entries.extend(rabbitmq::joinable_node(&host, &entries));
         files::read_values(&mut entries, &mut errors);
         let (config, mut effective) = Config::from_valid_entries(entries, &mut errors);
         effective.notices.extend(notices);
@@ -181,6 +182,9 @@ pub fn check_config(sources: &ConfigSources) -> ExitCode {
     };
     for notice in &effective.notices {
         print_error(notice);
+    }
+    for step in effective.upgrade_steps(&config) {
+        print_error(format!("if you upgrade from 0.4.0: {step}"));
     }
     // Even if a file is invalid: a node starts without an unused one, and the image's entry point
     // must then still learn `data_dir`.

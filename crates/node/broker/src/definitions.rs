@@ -1,4 +1,6 @@
-//! Imports the files of `definitions.path` at every start, before the node accepts AMQP clients.
+//! Imports the files of `definitions.path` at the start, before the node accepts AMQP clients.
+
+mod history;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -7,20 +9,20 @@ use std::time::Duration;
 use admin_api::AdminApi;
 use admin_api::body::definitions::SkippedDefinition;
 use config::{Config, files};
-use management::api::definitions::plan_import;
+use management::api::definitions::{plan_import, remove_skipped};
 use management::http::body::JsonObject;
 use management::http::error::ApiResult;
 use metadata::boot::INTERNAL_USER;
 use metadata::command::Command;
-use metadata::objects::parameter::GlobalParameter;
 use metadata::state::State;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
+use self::history::History;
 use crate::admin::AdminBackend;
 use crate::node::Node;
 
-/// The global parameter that holds the hash of the last import. RabbitMQ uses the same name.
+/// The global parameter in which earlier releases have stored the hash of the last import.
 const HASH_PARAMETER: &str = "imported_definition_hash_value";
 /// How long an import waits for the configured and connected peers to register, so that the quorum
 /// queues of a new cluster get a member on each of them.
@@ -51,11 +53,10 @@ impl DefinitionFiles {
         }
         let (mut joined, mut hash) = (JsonObject::new(), Sha256::new());
         for path in paths {
-            let bytes = std::fs::read(&path).map_err(|error| describe(&path, error))?;
-            hash.update(&bytes);
-            let json = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes);
+            let json = runtime::text::read(&path).map_err(|error| describe(&path, error))?;
+            hash.update(&json);
             let body: JsonObject =
-                serde_json::from_slice(json).map_err(|error| describe(&path, error))?;
+                serde_json::from_str(&json).map_err(|error| describe(&path, error))?;
             let plan = plan_import(&State::new(), &body, None, INTERNAL_USER, false);
             plan.map_err(|error| describe(&path, error.reason))?;
             // A node that has run with these definitions must not stop at an upgrade.
@@ -79,18 +80,17 @@ impl DefinitionFiles {
         users.filter_map(|user| Some(user["name"].as_str()?.to_owned()))
     }
 
-    /// Imports the files, waiting for a majority of the cluster if necessary.
+    /// Imports what has changed in the files, waiting for a majority of the cluster if necessary.
     pub(crate) async fn import(self, node: &Arc<Node>) -> Result<(), String> {
-        let skips_unchanged = node.config.definitions.skip_if_unchanged;
-        let last = node.router.state().global_parameter(HASH_PARAMETER).cloned();
-        if skips_unchanged && last.is_some_and(|last| last.value == self.hash) {
+        let history = History::read(&node.router.state(), &node.config.node.name);
+        if node.config.definitions.skip_if_unchanged && history.is_current(&self.body) {
             tracing::info!("definitions are unchanged; skipping the import");
             return Ok(());
         }
         drop(tokio::time::timeout(REGISTRATION_TIMEOUT, wait_for_peers(node)).await);
         let backend = AdminBackend::new(Arc::clone(node));
         let skipped = loop {
-            match try_import(node, &backend, &self.body).await {
+            match self.try_import(node, &backend).await {
                 Ok(skipped) => break skipped.len(),
                 Err(error) if error.status.is_server_error() => {
                     let reason = error.reason;
@@ -101,14 +101,35 @@ impl DefinitionFiles {
             }
         };
         tracing::info!(path = %self.path.display(), skipped, "definitions imported");
-        let parameter = GlobalParameter { name: HASH_PARAMETER.into(), value: self.hash.into() };
-        if skips_unchanged
-            && let Err(refusal) =
-                backend.submit(Command::PutGlobalParameter(parameter), INTERNAL_USER).await
-        {
-            tracing::warn!(%refusal, "failed to record the import; the next start repeats it");
-        }
         Ok(())
+    }
+
+    async fn try_import(
+        &self,
+        node: &Node,
+        backend: &AdminBackend,
+    ) -> ApiResult<Vec<SkippedDefinition>> {
+        // A restarted node may be behind, and the plan copies omitted fields from the state.
+        node.metadata_store.submit(Command::barrier()).await?;
+        let state = backend.state();
+        let mut history = History::read(&state, &node.config.node.name);
+        let hash = state.global_parameter(HASH_PARAMETER);
+        if history.is_empty() && hash.is_some_and(|hash| hash.value == self.hash) {
+            history.assume_imported(&self.body);
+        }
+        let is_partial = node.config.definitions.skip_if_unchanged && !history.is_empty();
+        let mut changed = history.changed(&self.body);
+        history.keep_passwords(&mut changed, &state);
+        let body = if is_partial { &changed } else { &self.body };
+        // A changed object may refer to one that has been deleted since, such as a user.
+        let plan = plan_import(&state, body, None, INTERNAL_USER, is_partial)?;
+        let skipped = plan.apply(backend, INTERNAL_USER).await?;
+        let mut imported = self.body.clone();
+        remove_skipped(&mut imported, &skipped);
+        for command in history.record(&imported) {
+            backend.submit_imported(command, INTERNAL_USER).await?;
+        }
+        Ok(skipped)
     }
 }
 
@@ -125,18 +146,6 @@ fn check_federation(body: &JsonObject) -> Result<(), String> {
         )),
         None => Ok(()),
     }
-}
-
-async fn try_import(
-    node: &Node,
-    backend: &AdminBackend,
-    body: &JsonObject,
-) -> ApiResult<Vec<SkippedDefinition>> {
-    // A restarted node may be behind, and the plan copies omitted fields from the state.
-    node.metadata_store.submit(Command::barrier()).await?;
-    plan_import(&backend.state(), body, None, INTERNAL_USER, false)?
-        .apply(backend, INTERNAL_USER)
-        .await
 }
 
 async fn wait_for_peers(node: &Node) {

@@ -31,6 +31,7 @@ mod node;
 pub mod platform;
 mod queue_types;
 pub mod reload;
+mod reset;
 pub mod rocksdb_store;
 pub mod run;
 mod second_cluster;

@@ -170,6 +170,7 @@ pub(crate) async fn serve_unavailable(
 pub(crate) fn check_tls_files(config: &Config) -> Vec<String> {
     let peer = config.cluster.tls.as_ref().map(|files| ListenerTls {
         settings: TlsSettings {
+            intermediates: None,
             certificate: files.certificate.clone(),
             key: files.key.clone(),
             authorities: Some(files.authorities.clone()),
@@ -250,7 +251,7 @@ async fn bind(
         if let Some(mut tls) = tls.cloned() {
             // CA certificates that are not used must not fail the start or the expiration check.
             if tls.settings.client_auth == ClientAuth::Disabled {
-                tls.settings.authorities = None;
+                tls.settings.intermediates = tls.settings.authorities.take();
             }
             let loaded = runtime::task::spawn_blocking(move || load_tls(&tls)).await;
             let loader = Arc::new(loaded.map_err(|error| error.to_string())??);

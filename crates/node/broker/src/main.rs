@@ -1,5 +1,6 @@
 //! Entry point of the `leveret` server.
 
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -56,6 +57,12 @@ fn run(sources: &ConfigSources) -> ExitCode {
             effective.notices.iter().for_each(Notice::log);
             let code = broker::run::run(config, Reloader::new(sources.clone(), effective));
             broker::logging::flush();
+            if code == ExitCode::from(broker::run::RESTART) {
+                // The process keeps its ID, so a container or service does not end.
+                let arguments: Vec<_> = std::env::args_os().collect();
+                let error = std::process::Command::new(&arguments[0]).args(&arguments[1..]).exec();
+                eprintln!("failed to start again: {error}; start the node yourself");
+            }
             // Other threads may still be using or closing the metadata store. A normal exit would
             // destroy RocksDB's static objects under them, which can abort the process.
             signal_hook::low_level::exit(i32::from(code != ExitCode::SUCCESS))

@@ -18,6 +18,7 @@ use metadata::refusal::Refusal;
 use model::id::NodeId;
 
 use crate::node::Node;
+use crate::reset;
 
 /// Sent to clients in `connection.close`.
 const CLOSE_REASON: &str = "Node was put into maintenance mode";
@@ -101,12 +102,17 @@ pub(crate) async fn drain(node: &Node) -> Result<DrainReport, Refusal> {
     Ok(DrainReport { connections, leaders_moved, leaders_stayed, journals_moved, journals_stayed })
 }
 
-/// Leaves maintenance mode.
+/// Leaves maintenance mode, by a restart if the node has been [reset].
 ///
 /// # Errors
 /// Fails and keeps the listeners closed if the metadata cannot be updated, or the node has met the
 /// cluster that it should have joined.
 pub(crate) async fn revive(node: &Node) -> Result<(), Refusal> {
+    *node.refused_join.lock() = None;
+    if reset::is_pending(&node.config) {
+        reset::restart(node);
+        return Ok(());
+    }
     crate::second_cluster::overrule(node).await?;
     set_maintenance(node, false).await?;
     node.maintenance.send_replace(false);

@@ -59,6 +59,10 @@ pub(crate) struct Node {
     pub(crate) resource_limits: watch::Sender<ResourceLimits>,
     /// Notified when an administrator requests a shutdown.
     pub(crate) shutdown_requested: Arc<Notify>,
+    /// Whether the process starts again after that shutdown.
+    pub(crate) restarts: AtomicBool,
+    /// Why the last `join_cluster` has failed, until the node is revived.
+    pub(crate) refused_join: parking_lot::Mutex<Option<Refusal>>,
     pub(crate) memory: runtime::memory::MemoryBudget,
     pub(crate) report_turns: ReportTurns,
     pub(crate) sockets: runtime::sockets::SocketBudget,

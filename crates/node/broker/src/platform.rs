@@ -2,19 +2,16 @@
 
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::Path;
 use std::sync::Arc;
 
 use config::Config;
 use config::rabbitmq::Host;
 use metadata::store::{KvStore, StoreError};
-use sd_notify::NotifyState::{ExtendTimeoutUsec, Ready, Status, Stopping};
 
 use crate::limits::{ResourceLimits, memory, usage};
 use crate::rocksdb_store::RocksDbStore;
-
-/// How long systemd is asked to wait for the recovery of the data directory: one hour.
-const RECOVERY_TIMEOUT_MICROS: u32 = 3_600_000_000;
 
 /// A stage of the node's lifecycle, as reported to the service manager.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,17 +71,26 @@ impl Platform for System {
 
     fn notify(&self, state: ServiceState) {
         let message = match state {
+            // The recovery may take an hour.
             ServiceState::Recovering => {
-                [ExtendTimeoutUsec(RECOVERY_TIMEOUT_MICROS), Status("Reading the data directory")]
+                "EXTEND_TIMEOUT_USEC=3600000000\nSTATUS=Reading the data directory\n"
             }
             ServiceState::WaitingForCluster => {
-                [Ready, Status("Waiting for other nodes of the cluster; not serving clients yet")]
+                "READY=1\nSTATUS=Waiting for other nodes of the cluster; not serving clients yet\n"
             }
-            ServiceState::Serving => [Ready, Status("Serving clients")],
-            ServiceState::Stopping => [Stopping, Status("Stopping")],
+            ServiceState::Serving => "READY=1\nSTATUS=Serving clients\n",
+            ServiceState::Stopping => "STOPPING=1\nSTATUS=Stopping\n",
         };
-        // Does nothing unless NOTIFY_SOCKET is set.
-        if let Err(error) = sd_notify::notify(&message) {
+        let Ok(socket) = std::env::var("NOTIFY_SOCKET") else { return };
+        let address = match socket.strip_prefix('@') {
+            #[cfg(target_os = "linux")]
+            Some(name) => {
+                <SocketAddr as std::os::linux::net::SocketAddrExt>::from_abstract_name(name)
+            }
+            _ => SocketAddr::from_pathname(&socket),
+        };
+        let send = || UnixDatagram::unbound()?.send_to_addr(message.as_bytes(), &address?);
+        if let Err(error) = send() {
             tracing::warn!(%error, "failed to notify the service manager; check NOTIFY_SOCKET");
         }
     }

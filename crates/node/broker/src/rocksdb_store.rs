@@ -33,11 +33,12 @@ impl RocksDbStore {
         Ok(store)
     }
 
-    /// Returns `None` if the disk lacks the space.
+    /// Returns `None` if the disk lacks the space, and in a preview.
     fn open_writable(&self) -> Result<Option<rocksdb::DB>, StoreError> {
         let parent = self.directory.parent().unwrap_or(&self.directory);
         let free_bytes = runtime::disk::current().free_bytes(parent);
-        if free_bytes.is_ok_and(|free| free < self.min_free_bytes) {
+        let is_preview = runtime::disk::preview::current().is_some();
+        if is_preview || free_bytes.is_ok_and(|free| free < self.min_free_bytes) {
             return Ok(None);
         }
         match rocksdb::DB::open(&Self::options(), &self.directory) {

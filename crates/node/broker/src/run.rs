@@ -24,6 +24,8 @@ use crate::start;
 const JOIN_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// Time for the response to a shutdown request to be sent before the listeners and links close.
 const SHUTDOWN_RESPONSE_DELAY: Duration = Duration::from_millis(250);
+/// The result of [`run`] if the process is to start again.
+pub const RESTART: u8 = 75;
 
 /// Runs a node until it receives SIGTERM, SIGINT or a shutdown request, or hits a fatal error.
 ///
@@ -137,10 +139,14 @@ async fn start_and_serve(
             }
         },
     };
+    if node.restarts.load(Ordering::Acquire) {
+        exit_code = ExitCode::from(RESTART);
+    } else {
+        platform.notify(ServiceState::Stopping);
+    }
     drop(node);
     reload_task.abort();
     tracing::info!("stopping");
-    platform.notify(ServiceState::Stopping);
     stop.send_replace(true);
     for listener in listeners {
         listener.abort();

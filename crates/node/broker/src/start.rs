@@ -238,6 +238,8 @@ pub(crate) async fn start_node(
     reloader: Reloader,
     platform: &'static dyn Platform,
 ) -> Result<RunningNode, StartError> {
+    crate::reset::complete(&config)
+        .map_err(|error| StartError(format!("data_dir {}: {error}", config.data_dir.display())))?;
     join_file::add_seed(&mut config)?;
     if config.cluster.secret.is_empty() && !config.cluster.discovery.addresses.is_empty() {
         // Discovery needs the peer listener to show that this node is the only one.
@@ -570,6 +572,8 @@ impl OpenedStorage {
             limits: parking_lot::Mutex::new(config.limits),
             resource_limits: watch::Sender::new(resource_limits.clone()),
             shutdown_requested: Arc::default(),
+            restarts: false.into(),
+            refused_join: parking_lot::Mutex::default(),
             memory,
             started_at_ms: clock::system_time_ms(),
             shards: Arc::clone(&shards),

@@ -24,8 +24,7 @@ impl Settings {
         let loopback_users = self.logins.loopback_users.clone();
         // Any other value applies only to a first boot, so an existing user can still have the default.
         let is_chosen = has_password && self.defaults.default_pass.as_bytes() == DEFAULT_PASSWORD;
-        let is_password_implicit = !is_chosen && self.defaults.default_user.is_some();
-        let backends = AuthConfig { is_password_implicit, ..self.backends(reject) };
+        let backends = AuthConfig { is_password_implicit: !is_chosen, ..self.backends(reject) };
         Auth { mechanisms, anonymous_user, loopback_users, backends }
     }
 

@@ -4,7 +4,7 @@ use admin_api::view::config::{ConfigSetting, ReloadReport};
 
 use super::error::{ConfigError, Origin};
 use super::keys::{self, Key};
-use super::value::{RawValue, Value};
+use super::value::Value;
 use super::{Config, EffectiveConfig, Setting};
 
 /// A validated successor of a running configuration. Only reloadable keys differ between the two.
@@ -59,12 +59,31 @@ impl EffectiveConfig {
             );
             return Err(vec![ConfigError::new(Origin::Api, message)]);
         }
-        let raw = RawValue::Text(text.to_owned());
-        let invalid = || vec![ConfigError::invalid_value(Origin::Api, name, key, &raw)];
-        let value = key.kind.parse(&raw).ok_or_else(invalid)?;
+        let value = key.parse(name, &text.into(), &Origin::Api).map_err(|error| vec![error])?;
         let mut changed = self.clone();
         changed.settings.insert(name.to_owned(), Setting { value, origin: Origin::Api });
         self.with_reloadable_from(&changed)
+    }
+
+    /// The upgrade steps of the changelog that apply to a valid configuration.
+    pub fn upgrade_steps(&self, config: &Config) -> impl Iterator<Item = &'static str> {
+        let is_remote = |key| matches!(self.value(key), Value::Addresses(all) if all.iter().any(|it| !it.is_loopback()));
+        let steps = [
+            (
+                is_remote("listeners.metrics") || is_remote("listeners.metrics_tls"),
+                "from another host, metrics with names need a user with the tag monitoring",
+            ),
+            (
+                config.definitions.path.is_some()
+                    && self.origin("definitions.skip_if_unchanged") == Origin::Default,
+                "a start imports only the definitions that have changed in their file",
+            ),
+            (
+                self.origin("node.name") == Origin::Environment("RABBITMQ_DIST_PORT".into()),
+                "with a cookie, the node is named after its host and opens its peer port",
+            ),
+        ];
+        steps.into_iter().filter_map(|(applies, step)| applies.then_some(step))
     }
 
     /// Lists all keys in the order of the reference file, with secrets hidden.
@@ -94,6 +113,32 @@ mod tests {
     }
 
     #[test]
+    fn ambiguous_numbers_and_undecodable_values_are_refused() {
+        for (text, problem) in [
+            ("consumer_timeout = 1800", "needs a unit; write \"1800ms\" or \"1800s\""),
+            ("disk.free_limit = 50", "needs a unit"),
+            ("heartbeat = 60000", "needs a unit"),
+            ("default_pass = \"M\u{fffd}ller\"", "the value is not UTF-8"),
+        ] {
+            let (entries, errors) = sources::parse_file("node.toml".into(), text);
+            let errors = Config::from_entries(entries, errors).unwrap_err();
+            assert!(errors[0].message.contains(problem), "{errors:?}");
+        }
+        load("heartbeat = 30\njournal.sync_delay = 20\nlimits.frame_size = 8192\nmemory.limit = 0");
+    }
+
+    #[test]
+    fn upgrade_steps_are_named_only_if_they_apply() {
+        let count = |text: &str| {
+            let (entries, errors) = sources::parse_file("node.toml".into(), text);
+            let (config, effective) = Config::from_entries(entries, errors).unwrap();
+            effective.upgrade_steps(&config).count()
+        };
+        assert_eq!(count("listeners.metrics = \"127.0.0.1:1\""), 0);
+        assert_eq!(count("definitions.path = \"a\""), 2);
+    }
+
+    #[test]
     fn reload_applies_reloadable_keys_and_names_the_others() {
         let running = load("limits.queues = 5\nheartbeat = 30");
         let loaded = load("log.level = \"debug\"\nheartbeat = 10");
@@ -120,7 +165,7 @@ mod tests {
 
     #[test]
     fn equal_values_in_another_notation_or_place_are_not_changes() {
-        let running = load("disk.free_limit = 1024\nheartbeat = 30");
+        let running = load("disk.free_limit = \"1024B\"\nheartbeat = 30");
         let loaded = load("heartbeat = \"30s\"\ndisk.free_limit = \"1KiB\"");
         let update = running.with_reloadable_from(&loaded).unwrap();
         assert_eq!(update.report, ReloadReport::default());

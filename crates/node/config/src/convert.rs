@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use super::error::ConfigError;
-use super::keys;
+use super::keys::{self, Key};
 use super::rabbitmq::{Outcome, Translation};
 use super::sources::ConfigEntry;
 use super::value::Kind;
@@ -20,10 +20,10 @@ pub fn to_toml(translation: Translation) -> (String, Vec<ConfigError>) {
         };
         let kind = keys::find(name).map_or(Kind::Text { allow_empty: false }, |it| it.kind);
         let is_overridden = entries[index + 1..].iter().any(|later| later.name == *name);
-        match kind.parse(raw) {
-            Some(_) if is_overridden => {}
-            Some(value) => lines.push(format!("{name} = {value}")),
-            None => errors.push(ConfigError::invalid_value(origin.clone(), name, key, raw)),
+        match (Key { kind, ..*key }).parse(name, raw, origin) {
+            Ok(_) if is_overridden => {}
+            Ok(value) => lines.push(format!("{name} = {value}")),
+            Err(error) => errors.push(error),
         }
     }
     let mut toml = lines.join("\n") + "\n";

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::keys::{self, Key};
-use super::value::RawValue;
+use super::value::{RawValue, Value};
 
 /// The source of a value. Variants are in increasing order of precedence.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,11 +59,27 @@ impl ConfigError {
         };
         Self::new(origin, format!("unknown key {name}{hint}"))
     }
+}
 
-    /// Reports a value that `key` does not accept, without revealing secrets.
-    pub(crate) fn invalid_value(origin: Origin, name: &str, key: &Key, raw: &RawValue) -> Self {
-        let value = if key.secret { "the value".to_owned() } else { format_raw(raw) };
-        Self::new(origin, format!("{name}: {value} is not {}", key.kind.describe_allowed()))
+impl Key {
+    /// Parses the value that `origin` gives to this key. An error does not reveal a secret.
+    pub(crate) fn parse(
+        &self,
+        name: &str,
+        raw: &RawValue,
+        origin: &Origin,
+    ) -> Result<Value, ConfigError> {
+        let written = format_raw(raw);
+        let problem = match (self.kind.parse(raw), self.kind.readings(raw)) {
+            _ if written.contains(char::REPLACEMENT_CHARACTER) => {
+                "is not UTF-8; save the file with that encoding".to_owned()
+            }
+            (_, Some([usual, other])) => format!("needs a unit; write {usual:?} or {other:?}"),
+            (Some(value), None) => return Ok(value),
+            (None, None) => format!("is not {}", self.kind.describe_allowed()),
+        };
+        let value = if self.secret { "the value" } else { &written };
+        Err(ConfigError::new(origin.clone(), format!("{name}: {value} {problem}")))
     }
 }
 

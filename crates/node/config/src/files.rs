@@ -4,6 +4,8 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use runtime::text;
+
 use super::error::{ConfigError, Origin};
 use super::keys;
 use super::rabbitmq::{self, EnabledPlugins, Host, Outcome, Translation};
@@ -114,14 +116,33 @@ pub fn list(path: &Path, suffix: &str) -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
+/// Returns the paths and contents of the files that `pattern` names, relative to the directory of
+/// `origin`. A pattern with `*` may match nothing.
+pub(crate) fn read_included(origin: &Path, pattern: &str) -> io::Result<Vec<(PathBuf, String)>> {
+    let paths = if pattern.contains('*') {
+        let base = glob::Pattern::escape(&origin.with_file_name("").to_string_lossy());
+        let found = glob::glob(&Path::new(&base).join(pattern).to_string_lossy());
+        let found = found.map_err(io::Error::other)?;
+        found.collect::<Result<_, _>>().map_err(io::Error::from)?
+    } else {
+        vec![origin.with_file_name("").join(pattern)]
+    };
+    paths.into_iter().map(|path| text::read_commented(&path).map(|text| (path, text))).collect()
+}
+
 /// Whether `path` is in RabbitMQ's format. Any file but `rabbitmq.conf` may hold TOML instead.
 fn is_rabbitmq_format(path: &Path) -> bool {
     let is_toml = |text: String| {
         let (entries, errors) = sources::parse_file(PathBuf::new(), &text);
-        errors.is_empty() && entries.iter().all(|entry| keys::is_known(&entry.name))
+        // Only quotes make a difference.
+        errors.is_empty()
+            && entries.iter().all(|entry| keys::is_known(&entry.name))
+            && entries
+                .iter()
+                .any(|entry| matches!(entry.raw, RawValue::Text(_) | RawValue::List(_)))
     };
     path.extension().is_some_and(|extension| extension == "conf" || extension == "config")
-        && (path.ends_with("rabbitmq.conf") || !fs::read_to_string(path).is_ok_and(is_toml))
+        && (path.ends_with("rabbitmq.conf") || !text::read_commented(path).is_ok_and(is_toml))
 }
 
 fn unreadable(path: &Path, error: &io::Error) -> ConfigError {
@@ -138,7 +159,7 @@ pub fn read_environment(config: Option<&Path>, host: &mut Host) -> Translation {
     let mut result = Translation::default();
     host.add_bitnami_variables();
     if let Some(path) = file.filter(|path| path.is_file()) {
-        match fs::read_to_string(&path) {
+        match text::read_commented(&path) {
             Ok(text) => result = host.add_environment_file(&path, &text),
             Err(error) => result.errors.push(unreadable(&path, &error)),
         }
@@ -146,7 +167,7 @@ pub fn read_environment(config: Option<&Path>, host: &mut Host) -> Translation {
     let homes = host.variable("HOME").into_iter().chain(["/var/lib/rabbitmq"]);
     let cookies = homes.map(|home| Path::new(home).join(".erlang.cookie"));
     let named = host.variable("RABBITMQ_ERL_COOKIE_FILE").map(PathBuf::from);
-    let cookie = named.into_iter().chain(cookies).find_map(|path| fs::read_to_string(path).ok());
+    let cookie = named.into_iter().chain(cookies).find_map(|path| text::read(path).ok());
     host.add_cookie(cookie.as_deref());
     result
 }
@@ -157,7 +178,7 @@ pub fn read(config: Option<&Path>, host: &Host) -> Translation {
     let files = Files::find(config, host).map_err(|error| errors.push(error)).unwrap_or_default();
     let mut result = Translation::default();
     files.report_skipped(&mut result);
-    let mut read = |path: PathBuf| match fs::read_to_string(&path) {
+    let mut read = |path: PathBuf| match text::read_commented(&path) {
         Ok(text) => Some((path, text)),
         Err(error) => {
             errors.push(unreadable(&path, &error));
@@ -194,7 +215,7 @@ pub fn read_values(entries: &mut Vec<ConfigEntry>, errors: &mut Vec<ConfigError>
         else {
             return true;
         };
-        let problem = match fs::read_to_string(path) {
+        let problem = match text::read(path) {
             Ok(text) if text.trim().is_empty() => format!("{path} is empty"),
             Ok(text) => {
                 entry.raw = text.trim_end_matches(['\r', '\n']).into();
@@ -261,6 +282,8 @@ mod tests {
     fn conf_file_that_holds_toml_is_read_as_toml() {
         let toml = load(&[("node.conf", "default_pass = \"a\"")], "node.conf");
         assert_eq!(toml.0, ["default_pass Text(\"a\")"]);
+        let numbers = load(&[("node.conf", "consumer_timeout = 1800")], "node.conf");
+        assert_eq!(numbers.0, ["consumer_timeout Text(\"1800ms\")"]);
         let rabbitmq = load(&[("node.conf", "frame_max = 8192")], "node.conf");
         assert_eq!(rabbitmq.0, ["limits.frame_size Text(\"8192\")"]);
     }
@@ -327,6 +350,63 @@ mod tests {
             let entries = read(Some(directory.path()), &host).entries;
             let keys: Vec<&str> = entries.iter().map(|entry| entry.name.as_str()).collect();
             assert_eq!(keys, ["listeners.mqtt"], "{name}");
+        }
+    }
+
+    #[test]
+    fn includes_apply_in_place_and_name_files_beside_their_own() {
+        let files = [
+            ("node.conf", "heartbeat = 1\nframe_max = 1\ninclude conf.d/*.inc\nframe_max = 3"),
+            ("conf.d/a.inc", "heartbeat = 2\nframe_max = 2\ndefault_vhost = $(<name)"),
+            ("conf.d/name", " $(shop)\n"),
+        ];
+        let expected = [
+            "heartbeat Text(\"2\")",
+            "default_vhost Text(\"$(shop)\")",
+            "limits.frame_size Text(\"3\")",
+        ];
+        assert_eq!(load(&files, "node.conf").0, expected);
+        assert!(load(&[("rabbitmq.conf", "include rabbitmq.conf")], "").1[0].ends_with("itself"));
+        assert!(
+            load(&[("rabbitmq.conf", "include gone")], "").1[0].starts_with("cannot read gone")
+        );
+    }
+
+    #[test]
+    fn each_file_is_read_as_editors_save_it() {
+        let files = [
+            ("leveret.toml", "# M\u{fc}ller\ndefault_pass_file = \"DIR/password\"\n"),
+            ("password", "secret\n"),
+            ("rabbitmq.conf", "# M\u{fc}ller\ndefault_user = app\n"),
+            ("advanced.config", "% M\u{fc}ller\n[{rabbit, [{heartbeat, 3}]}].\n"),
+            ("rabbitmq-env.conf", "# M\u{fc}ller\nNODE_PORT=5999\n"),
+            ("enabled_plugins", "% M\u{fc}ller\n[rabbitmq_stomp,rabbitmq_mqt].\n"),
+        ];
+        let savers: [fn(String) -> Vec<u8>; 5] = [
+            |text| format!("\u{feff}{text}").into_bytes(),
+            |text| text.replace('\n', "\r\n").into_bytes(),
+            |text| text.replace('\n', "\r").into_bytes(),
+            |text| text.chars().map(|letter| u8::try_from(letter).unwrap()).collect(),
+            |text| format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        ];
+        for (index, save) in savers.into_iter().enumerate() {
+            let directory = tempfile::tempdir().unwrap();
+            let (path, mut host) = (directory.path(), Host::default());
+            for (name, text) in files {
+                fs::write(path.join(name), save(text.replace("DIR", path.to_str().unwrap())))
+                    .unwrap();
+            }
+            let mut result = read_environment(Some(path), &mut host);
+            result.append(read(Some(path), &host));
+            read_values(&mut result.entries, &mut result.errors);
+            assert!(result.notices.iter().any(|it| it.name == "rabbitmq_mqt"), "{index}");
+            let (_, effective) =
+                crate::Config::from_entries(result.entries, result.errors).unwrap();
+            let keys =
+                ["default_pass", "default_user", "heartbeat", "listeners.amqp", "listeners.stomp"];
+            let values =
+                keys.map(|key| effective.value(key).to_string()).join(" ").replace('"', "");
+            assert_eq!(values, "secret app 3s 0.0.0.0:5999 0.0.0.0:61613", "{index}");
         }
     }
 

@@ -167,8 +167,8 @@ settings! {
         /// Listen addresses for the HTTP API and the web console over TLS (usually port 15671).
         /// See management.tls.certificate.
         https: Vec<Address> = "none", ADDRESSES;
-        /// Listen addresses for the Prometheus endpoint, /metrics. The endpoint is not
-        /// authenticated, so do not expose it to public networks.
+        /// Listen addresses for the Prometheus endpoint, /metrics. From another host, the
+        /// names of objects are shown only to users with the tag monitoring.
         metrics: Vec<Address> = "0.0.0.0:15692", ADDRESSES;
         /// Listen addresses for the Prometheus endpoint over TLS (usually port 15691). See
         /// metrics.tls.certificate.
@@ -297,7 +297,7 @@ settings! {
         path_prefix: String = "", ANY_TEXT;
         /// Time after which a user of the web console must log in again. Without cluster.secret,
         /// sessions also end when the node restarts.
-        session_lifetime: Duration = "8h", millis(1000, 30 * 24 * 3_600_000);
+        session_lifetime: Duration = "8h", millis(1000, management::session::MAX_LIFETIME_MS);
     }
 
     cors: Cors in "management.cors." {
@@ -475,13 +475,14 @@ settings! {
     }
 
     definitions: Definitions in "definitions." {
-        /// JSON file with definitions to import at every start, before AMQP clients are accepted,
+        /// JSON file with definitions to import at the start, before AMQP clients are accepted,
         /// or a directory whose files are imported in name order. The import needs a
         /// majority of the cluster. If the definitions contain users, default_user is created
         /// only if it or default_pass is set explicitly.
         path: Option<PathBuf> = "", OPTIONAL_PATH;
-        /// Whether to skip the import if the cluster has already imported identical files.
-        skip_if_unchanged: bool = false, FLAG;
+        /// Whether to import only the objects that have changed in the files. If false, every start
+        /// restores all of them, including deleted users and changed passwords.
+        skip_if_unchanged: bool = true, FLAG;
     }
 
     shovels: Shovels in "shovels." {

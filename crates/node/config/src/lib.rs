@@ -283,7 +283,8 @@ impl Config {
         {
             let outcome = rabbitmq::Outcome::Warning(
                 "is not set, so default_user can log in only via localhost until its password is \
-                 changed; set default_pass or RABBITMQ_DEFAULT_PASS",
+                 changed; run `leveretctl change_password`, or set default_pass \
+                 (RABBITMQ_DEFAULT_PASS) before the first start",
             );
             let (origin, name) = (Origin::Default, "default_pass".to_owned());
             effective.notices.push(rabbitmq::Notice { origin, name, outcome });
@@ -307,11 +308,9 @@ impl EffectiveConfig {
                 }
                 None if is_unrelated_variable(&name, &origin) => {}
                 None => errors.push(ConfigError::unknown_key(origin, &name)),
-                Some(key) => match key.kind.parse(&raw) {
-                    None => errors.push(ConfigError::invalid_value(origin, &name, key, &raw)),
-                    Some(value) => {
-                        settings.insert(name, Setting { value, origin });
-                    }
+                Some(key) => match key.parse(&name, &raw, &origin) {
+                    Ok(value) => drop(settings.insert(name, Setting { value, origin })),
+                    Err(error) => errors.push(error),
                 },
             }
         }

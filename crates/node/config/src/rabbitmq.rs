@@ -12,6 +12,7 @@ mod discovery;
 mod environment;
 mod erlang;
 mod plugins;
+mod syntax;
 mod table;
 mod terms;
 #[cfg(test)]
@@ -20,7 +21,6 @@ mod tests;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
-use std::sync::Arc;
 
 pub use plugins::EnabledPlugins;
 use table::Rule;
@@ -143,6 +143,15 @@ struct Assignment {
     origin: Origin,
 }
 
+impl Assignment {
+    /// The value, with `TRUE` and `FALSE` in lower case unless they may be text, such as a password.
+    fn keyword_or_value(&self) -> &str {
+        let keyword = ["true", "false"].into_iter().find(|it| it.eq_ignore_ascii_case(&self.value));
+        let is_text = || table::find(&self.name).is_none_or(|it| matches!(it.rule, Rule::Copy(_)));
+        keyword.filter(|_| !is_text()).unwrap_or(&self.value)
+    }
+}
+
 /// The assignment that is being translated, with access to the others.
 #[derive(Clone, Copy)]
 struct Input<'a> {
@@ -191,26 +200,14 @@ pub fn translate_files(
 ) -> Translation {
     let mut translation = Translation::default();
     let mut assignments = host.tls_assignments();
-    for (path, text) in files {
-        let path = Arc::new(path.clone());
-        for (index, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
-            let origin = Origin::File { path: Arc::clone(&path), line: index + 1 };
-            match parse_line(line, host) {
-                Ok(None) => {}
-                Ok(Some((name, value))) => {
-                    // A file's own addresses replace the listener that TLS variables open.
-                    let is_replaced = |earlier: &Assignment| {
-                        matches!(earlier.origin, Origin::Environment(_))
-                            && [&*earlier.name, name]
-                                .iter()
-                                .all(|it| it.starts_with("listeners.ssl"))
-                    };
-                    assignments.retain(|earlier| earlier.name != name && !is_replaced(earlier));
-                    assignments.push(Assignment { name: name.to_owned(), value, origin });
-                }
-                Err(message) => translation.errors.push(ConfigError::new(origin, message)),
-            }
-        }
+    for assignment in syntax::parse(files, host, &mut translation) {
+        // A file's own addresses replace the listener that TLS variables open.
+        let is_replaced = |earlier: &Assignment| {
+            matches!(earlier.origin, Origin::Environment(_))
+                && [earlier, &assignment].iter().all(|it| it.name.starts_with("listeners.ssl"))
+        };
+        assignments.retain(|earlier| earlier.name != assignment.name && !is_replaced(earlier));
+        assignments.push(assignment);
     }
     let mut overlay =
         erlang::Overlay { assignments: &mut assignments, translation: &mut translation };
@@ -221,6 +218,7 @@ pub fn translate_files(
         overlay.add_flags(variable, host.variable(variable).unwrap_or_default());
     }
     if let Some(plugins) = &host.plugins {
+        plugins.report_unknown(&mut translation);
         plugins.add_default_listeners(&mut translation);
     }
     translation.add_all(&assignments, host);
@@ -245,6 +243,26 @@ pub fn default_data_dir(host: &Host) -> Option<ConfigEntry> {
         let origin = Origin::Environment(variable.to_owned());
         Some(ConfigEntry { name: "data_dir".to_owned(), raw: RawValue::Text(path), origin })
     })
+}
+
+/// Returns the entries with which a node that has only a cookie and `RABBITMQ_DIST_PORT`, as in the
+/// image, can take part in `join_cluster`. There are none if `entries` configure a cluster.
+pub fn joinable_node(host: &Host, entries: &[ConfigEntry]) -> Vec<ConfigEntry> {
+    const PORT: &str = "RABBITMQ_DIST_PORT";
+    let is_configured = entries.iter().map(|entry| entry.name.as_str()).any(|name| {
+        ["node.name", "listeners.peer"].contains(&name)
+            || (name.starts_with("cluster.") && name != "cluster.name")
+    });
+    if is_configured || host.variable(PORT).and(host.variable("RABBITMQ_ERLANG_COOKIE")).is_none() {
+        return Vec::new();
+    }
+    let input = Input { name: "", value: "", group: "", all: &BTreeMap::new(), host };
+    let name = [discovery::node_host(&input).unwrap_or(&host.name).to_owned()];
+    let member = convert::member(&input, &name[0], &name).into_iter().flatten();
+    let origin = || Origin::Environment(PORT.to_owned());
+    let entry =
+        |(name, raw): (&str, _)| ConfigEntry { name: name.to_owned(), raw, origin: origin() };
+    member.chain([("cluster.discovery.size", "1".into())]).map(entry).collect()
 }
 
 /// Translates the environment variables of a RabbitMQ server.
@@ -291,9 +309,10 @@ impl Translation {
     }
 
     fn add_all(&mut self, assignments: &[Assignment], host: &Host) {
-        let all =
-            assignments.iter().map(|line| (line.name.as_str(), line.value.as_str())).collect();
-        for Assignment { name, value, origin } in assignments {
+        let all: BTreeMap<&str, &str> =
+            assignments.iter().map(|line| (line.name.as_str(), line.keyword_or_value())).collect();
+        for line @ Assignment { name, origin, .. } in assignments {
+            let value = line.keyword_or_value();
             self.add(Input { name, value, group: "", all: &all, host }, origin);
         }
     }
@@ -340,7 +359,11 @@ impl Translation {
         };
         match entries {
             Ok(entries) => {
-                let entries = entries.into_iter().map(|(key, raw)| (found.qualify(key), raw));
+                // RabbitMQ's keys have no unit, so their numbers are never ambiguous.
+                let entries = entries.into_iter().map(|(key, raw)| {
+                    let readings = keys::find(key).and_then(|key| key.kind.readings(&raw));
+                    (found.qualify(key), readings.map_or(raw, |[usual, _]| usual.into()))
+                });
                 // A derived value must not replace one that is set with Leveret's own key.
                 let is_set = |key: &str| input.get(key).is_some() && table::find(key).is_none();
                 let entries = entries.filter(|(key, _)| !is_set(key) && !input.is_superseded());
@@ -387,48 +410,4 @@ impl Translation {
         }
         self.notices.push(Notice { origin: origin.clone(), name: name.to_owned(), outcome });
     }
-}
-
-/// Parses `key = value # comment`. As in RabbitMQ, only single quotes protect a `#`, and double
-/// quotes are part of the value. Errors do not quote the line, which may contain a password.
-fn parse_line<'a>(line: &'a str, host: &Host) -> Result<Option<(&'a str, String)>, String> {
-    let line = line.trim();
-    if line.is_empty() || line.starts_with('#') {
-        return Ok(None);
-    }
-    let is_key = |name: &str| {
-        let is_allowed = |letter: char| letter.is_alphanumeric() || "._-\\/@:".contains(letter);
-        !name.is_empty() && name.chars().all(is_allowed)
-    };
-    let Some((name, value)) = line
-        .split_once('=')
-        .map(|(name, value)| (name.trim(), value.trim()))
-        .filter(|(name, _)| is_key(name))
-    else {
-        return Err("expected KEY = VALUE or a comment that starts with #".to_owned());
-    };
-    let quoted = value.strip_prefix('\'').and_then(|rest| rest.split_once('\''));
-    let value = match quoted {
-        Some((text, rest)) if rest.is_empty() || rest.trim_start().starts_with('#') => text,
-        _ => value.split('#').next().unwrap_or_default().trim_end(),
-    };
-    if value.starts_with("encrypted:") {
-        return Err(format!("{name}: encrypted values are not supported; use $(VARIABLE) instead"));
-    }
-    let value = expand_variables(value, host).map_err(|problem| format!("{name}: {problem}"))?;
-    Ok(Some((name, value)))
-}
-
-/// Replaces each `$(NAME)` with the value of that environment variable.
-fn expand_variables(mut text: &str, host: &Host) -> Result<String, String> {
-    let mut expanded = String::new();
-    while let Some((before, rest)) = text.split_once("$(")
-        && let Some((variable, after)) = rest.split_once(')')
-    {
-        let missing = || format!("the environment variable {variable} is not set");
-        expanded.push_str(before);
-        expanded.push_str(host.variables.get(variable).ok_or_else(missing)?);
-        text = after;
-    }
-    Ok(expanded + text)
 }

@@ -25,8 +25,6 @@ pub struct ConfigEntry {
 /// Parses a TOML file. Returns the entries that could be parsed and all syntax errors.
 pub fn parse_file(path: PathBuf, text: &str) -> (Vec<ConfigEntry>, Vec<ConfigError>) {
     let path = Arc::new(path);
-    // Some editors prepend a byte order mark, which is not valid TOML.
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let origin =
         |offset: usize| Origin::File { path: Arc::clone(&path), line: line_number(text, offset) };
 

@@ -92,7 +92,8 @@ fn groups_become_the_limits_and_operator_policies_of_a_new_virtual_host() {
 fn metadata_accepts_every_number_of_a_group() {
     let is_text = |kind| matches!(kind, Kind::Text { .. } | Kind::OneOf(_));
     for key in super::groups::KEYS.iter().filter(|key| !is_text(key.kind)) {
-        let (config, _) = from_file(&format!("{} = 1", key.name)).unwrap();
+        let least = key.kind.parse(&RawValue::Integer(1)).unwrap();
+        let (config, _) = from_file(&format!("{} = {least}", key.name)).unwrap();
         let put = Command::PutVhost(Vhost::named("a"));
         let commands = config.vhost_defaults.commands_after(&State::new(), &put);
         assert!(matches!(&commands[..], [it] if it.encode_checked().is_ok()), "{}", key.name);
@@ -393,7 +394,7 @@ fn secrets_are_redacted() {
 fn reconciliation_settings_are_parsed_and_validated() {
     let (config, effective) = from_file(
         "[quorum_queue.continuous_membership_reconciliation]\n\
-         enabled = true\ninterval = 5000\ntrigger_interval = \"100ms\"\ntarget_group_size = 5\n",
+         enabled = true\ninterval = \"5s\"\ntrigger_interval = \"100ms\"\ntarget_group_size = 5\n",
     )
     .unwrap();
     let settings = config.reconciliation;

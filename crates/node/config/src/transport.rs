@@ -226,8 +226,15 @@ impl Settings {
         }
         let ciphers = ciphers.iter().map(SupportedCipherSuite::suite).collect();
         let (certificate, key) = files?;
-        let settings =
-            TlsSettings { certificate, key, authorities, client_auth, versions, ciphers };
+        let settings = TlsSettings {
+            certificate,
+            key,
+            authorities,
+            intermediates: None,
+            client_auth,
+            versions,
+            ciphers,
+        };
         Some(ListenerTls { settings, table, certificate_table })
     }
 

@@ -114,12 +114,13 @@ impl Kind {
             }
             Self::Flag => match raw {
                 RawValue::Bool(flag) => Some(Value::Flag(*flag)),
-                RawValue::Text(text) => text.trim().parse().ok().map(Value::Flag),
+                RawValue::Text(text) => text.trim().to_lowercase().parse().ok().map(Value::Flag),
                 _ => None,
             },
             Self::OneOf(choices) => {
                 let text = raw.as_text()?;
-                choices.contains(&text).then(|| Value::Text(text.to_owned()))
+                let choice = choices.iter().find(|choice| choice.eq_ignore_ascii_case(text))?;
+                Some(Value::Text((*choice).to_owned()))
             }
             Self::Count { min, max, unlimited } => {
                 if *unlimited && raw.as_text() == Some("unlimited") {
@@ -183,6 +184,20 @@ impl Kind {
                     .then_some(Value::List(items))
             }
         }
+    }
+
+    /// If `raw` is a bare number that may as well have another unit, returns it with its usual unit
+    /// and with that one.
+    pub(crate) fn readings(&self, raw: &RawValue) -> Option<[String; 2]> {
+        let number = parse_unsigned(raw).filter(|number| *number > 0)?;
+        let units = match self {
+            Self::Duration { unit: TimeUnit::Milliseconds, .. } => ["ms", "s"],
+            Self::Duration { .. } if number.is_multiple_of(1000) => ["s", "ms"],
+            Self::Size { .. } if number < 1_000_000 => ["B", "MB"],
+            _ => return None,
+        };
+        let readings = units.map(|unit| format!("{number}{unit}"));
+        readings.iter().all(|it| self.parse(&it.as_str().into()).is_some()).then_some(readings)
     }
 
     /// Describes the allowed values, for error messages and `config/leveret.toml`.

@@ -189,7 +189,11 @@ impl Session {
         self.core.vhost = frame.header("host").unwrap_or(&self.config.vhost).to_owned();
         self.receipt = None;
         self.call(
-            Request::Authenticate { mechanism, client_properties: FieldTable::default() },
+            Request::Authenticate {
+                mechanism,
+                client_properties: FieldTable::default(),
+                vhost: None,
+            },
             Pending::Login,
         );
         self.call(Request::Open { vhost: self.core.vhost.clone() }, Pending::Open);

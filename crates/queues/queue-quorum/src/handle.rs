@@ -91,6 +91,10 @@ impl ClusterStatus for NodeClusterHandle {
         self.cluster.queue_hold(&state, state.queue_by_id(queue)?).map(|cause| cause.reason)
     }
 
+    fn set_stalled(&self, queue: QueueId, is_stalled: bool) {
+        self.cluster.alarms.set_stalled(queue, is_stalled);
+    }
+
     fn pauses_copies(&self, vhost: &str) -> bool {
         self.cluster.alarms.pauses_copies(vhost)
     }

@@ -17,6 +17,9 @@ pub trait ClusterStatus: fmt::Debug + Send + Sync + 'static {
         None
     }
 
+    /// Holds or releases the publishes of this node's clients to an unresponsive queue.
+    fn set_stalled(&self, _queue: QueueId, _is_stalled: bool) {}
+
     /// Whether the storage limit of `vhost` pauses the forwarding that multiplies messages.
     fn pauses_copies(&self, _vhost: &str) -> bool {
         false

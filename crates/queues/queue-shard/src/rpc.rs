@@ -21,6 +21,7 @@ pub mod proxy;
 pub mod queues;
 pub mod reply_to;
 pub mod response;
+mod stall;
 pub mod stream;
 pub mod transport;
 pub mod version;

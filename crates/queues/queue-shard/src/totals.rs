@@ -51,8 +51,6 @@ macro_rules! counters {
 counters! {
     /// Messages published on channels in confirm mode.
     published_confirm,
-    /// Messages routed to at least one queue.
-    routed,
     /// Routed messages, counted once per target queue.
     routed_copies,
     /// Messages accepted by a queue, counted once per queue.

@@ -44,6 +44,8 @@ pub struct Login<'a> {
     pub loopback_users: &'a [String],
     /// The client ID of an MQTT client, on which its permissions may depend.
     pub client_id: Option<&'a str>,
+    /// The virtual host that an MQTT client is about to open.
+    pub vhost: Option<&'a str>,
     /// Whether the user has logged in from this address before, or needs no password.
     pub is_established: bool,
 }
@@ -127,7 +129,8 @@ impl Authenticator {
                 );
             let result = match identified {
                 Ok(identity) => {
-                    self.authorize(state, entry, identity, login.address, login.client_id).await
+                    let client = [login.client_id, login.vhost];
+                    self.authorize(state, entry, identity, login.address, client).await
                 }
                 Err(reason) => Err(reason),
             };
@@ -226,7 +229,7 @@ impl Authenticator {
             return Err(LoginRefusal::InvalidToken("it belongs to another user"));
         }
         principal.refreshed(state).ok_or(LoginRefusal::UnknownUser)?;
-        self.authorize(state, entry, Identity::Token(Arc::new(new)), address, None).await
+        self.authorize(state, entry, Identity::Token(Arc::new(new)), address, [None; 2]).await
     }
 
     async fn identify(
@@ -253,8 +256,8 @@ impl Authenticator {
             }
             (Backend::Http, _) if (1..=MAX_NAME_BYTES).contains(&user.len()) => {
                 let backend = self.http.as_ref().ok_or(LoginRefusal::Unavailable)?;
-                let tags =
-                    backend.log_in(user, password, login.client_id, login.is_established).await?;
+                let client = [login.client_id, login.vhost];
+                let tags = backend.log_in(user, password, client, login.is_established).await?;
                 Ok(Identity::Http { name: user.to_owned(), tags })
             }
             _ => Err(LoginRefusal::UnknownUser),
@@ -267,7 +270,7 @@ impl Authenticator {
         entry: ChainEntry,
         identity: Identity,
         address: IpAddr,
-        client_id: Option<&str>,
+        client @ [client_id, _vhost]: [Option<&str>; 2],
     ) -> Result<Principal, LoginRefusal> {
         let (name, mut account, http_tags, token) = match identity {
             Identity::Internal(user) => (user.name.to_string(), Some(user), None, None),
@@ -284,7 +287,7 @@ impl Authenticator {
                 let backend = self.http.as_ref().ok_or(LoginRefusal::Unavailable)?;
                 let tags = match http_tags {
                     Some(tags) => tags,
-                    None => backend.log_in(&name, None, client_id, true).await?,
+                    None => backend.log_in(&name, None, client, true).await?,
                 };
                 let remote = HttpUser::new(Arc::clone(backend), &name, &tags, address, client_id);
                 (external_user(&name, tags), Authority::Http(Arc::new(remote)))

@@ -16,8 +16,6 @@ use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use parking_lot::Mutex;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
 use rustls::{ClientConfig, RootCertStore};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
@@ -82,9 +80,8 @@ impl HttpClient {
     ) -> Result<Self, String> {
         let mut roots = RootCertStore::empty();
         if let Some(path) = ca {
-            let certificates = CertificateDer::pem_file_iter(path)
-                .and_then(Iterator::collect::<Result<Vec<_>, _>>)
-                .map_err(|error| format!("failed to read {}: {error}", path.display()))?;
+            let certificates = runtime::sockets::tls::read_certificates(path)
+                .map_err(|error| format!("failed to read {error}"))?;
             roots.add_parsable_certificates(certificates);
             if roots.is_empty() {
                 return Err(format!("{} contains no valid PEM certificate", path.display()));

@@ -54,10 +54,11 @@ impl HttpBackend {
         &self,
         user: &str,
         password: Option<&[u8]>,
-        client_id: Option<&str>,
+        [client_id, vhost]: [Option<&str>; 2],
         is_established: bool,
     ) -> Result<Vec<String>, LoginRefusal> {
         let mut form = encode(&[("username", user)]) + &client_parameter(client_id);
+        form.extend(vhost.map(|vhost| format!("&{}", encode(&[("vhost", vhost)]))));
         if let Some(password) = password {
             // A service could mistake an empty password for a login by certificate.
             if password.is_empty() {

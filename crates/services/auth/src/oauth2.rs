@@ -137,6 +137,7 @@ fn validate(
     if let Some(issuer) = &config.issuer
         && text("iss").map(|iss| iss.trim_end_matches('/')) != Some(issuer.trim_end_matches('/'))
     {
+        tracing::warn!(iss = text("iss"), issuer, "a signed token names another issuer");
         return Err("its iss claim differs from auth.oauth2.issuer");
     }
     if config.verify_aud && !strings(claims.get("aud")).contains(&&*config.resource_server_id) {

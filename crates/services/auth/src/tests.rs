@@ -85,6 +85,7 @@ pub(crate) fn login<'a>(user: &'a str, secret: Secret<'a>) -> Login<'a> {
         from_loopback: false,
         loopback_users: &[],
         client_id: None,
+        vhost: None,
         is_established: false,
     }
 }

@@ -35,6 +35,8 @@ pub enum Request {
         mechanism: SaslCredentials,
         /// `client_properties` of `start-ok`, to be shown by the management API.
         client_properties: FieldTable,
+        /// The virtual host, if authentication backends are to know it.
+        vhost: Option<String>,
     },
     /// `connection.open`. Answered by [`Reply::Done`] or an error.
     Open { vhost: String },

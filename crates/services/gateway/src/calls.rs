@@ -79,8 +79,8 @@ impl Gateway {
     pub(super) async fn dispatch_call(&mut self, request: Request) -> Result<Reply, Error> {
         let done = |()| Reply::Done;
         match request {
-            Request::Authenticate { mechanism, client_properties } => {
-                self.authenticate(mechanism, client_properties).await
+            Request::Authenticate { mechanism, client_properties, vhost } => {
+                self.authenticate(mechanism, client_properties, vhost.as_deref()).await
             }
             Request::Open { vhost } => self.open_vhost(&vhost).await.map(done),
             Request::UpdateSecret { secret } => self.update_secret(&secret).await.map(done),

@@ -144,7 +144,7 @@ impl GatewayContext {
     /// Why nothing may be added to `queue` through this node.
     pub fn hold_of(&self, queue: &Queue) -> Option<FlowCause> {
         let for_connection = self.cluster.alarms.holds().of_connection(Some(&queue.vhost));
-        let for_queue = || self.cluster.queue_hold(&self.router.state(), queue);
+        let for_queue = || self.cluster.publisher_hold(&self.router.state(), queue);
         for_connection.map(FlowCause::from).or_else(for_queue)
     }
 

@@ -59,7 +59,7 @@ impl Gateway {
     pub(crate) fn queue_hold(&self, targets: &[Target], accepts_nack: bool) -> Option<FlowCause> {
         let state = &self.phase.as_open()?.state;
         targets.iter().filter_map(|target| state.queue_by_id(target.id)).find_map(|queue| {
-            let cause = self.cx.cluster.queue_hold(state, queue)?;
+            let cause = self.cx.cluster.publisher_hold(state, queue)?;
             (!accepts_nack || !state.rejects_in_shortage(queue)).then_some(cause)
         })
     }
@@ -77,7 +77,7 @@ impl Gateway {
         let state = &self.phase.as_open()?.state;
         let refusal = |target: &Target| {
             let queue = state.queue_by_id(target.id).filter(|it| state.rejects_in_shortage(it))?;
-            self.cx.cluster.queue_hold(state, queue)
+            self.cx.cluster.publisher_hold(state, queue)
         };
         let cause = targets.iter().find_map(refusal)?;
         Some((cause, targets.iter().filter(|target| refusal(target).is_none()).copied().collect()))

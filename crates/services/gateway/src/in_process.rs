@@ -93,7 +93,7 @@ impl LocalConnection {
                 let (name, user, password) = (self.mechanism, user.into(), password.into());
                 let credentials = SaslCredentials::Password { name, user, password };
                 let properties = self.client_properties();
-                self.gateway.authenticate(credentials, properties).await?;
+                self.gateway.authenticate(credentials, properties, None).await?;
             }
             LocalLogin::Trusted(user) => {
                 self.gateway.wait_until_ready().await?;

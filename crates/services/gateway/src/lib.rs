@@ -303,13 +303,15 @@ impl Gateway {
     }
 
     /// Completes when a request should stop waiting for a majority, or soon after a forced close.
-    /// A management request, whose failure closes no connection, and the login of an MQTT client
-    /// wait only for an election.
+    /// A management request, whose failure closes no connection, waits only for an election.
     fn wait_for_majority_timeout(&self) -> impl Future<Output = ()> {
         let LocalNode { proposer, outage_timeout, .. } = &self.cx.metadata_store.local_node;
         let is_login = self.record.peer.protocol == ClientProtocol::Mqtt && self.mqtt.is_none();
-        let is_brief = self.kind == Kind::Admin || is_login;
-        let max_wait = if is_brief { Duration::ZERO } else { *outage_timeout };
+        let max_wait = match self.kind {
+            Kind::Admin => Duration::ZERO,
+            _ if is_login => cluster::read_lease::LOGIN_TIMEOUT.min(*outage_timeout),
+            _ => *outage_timeout,
+        };
         self.record.until_closed(proposer.time_out(max_wait).map(Ok)).map(drop)
     }
 

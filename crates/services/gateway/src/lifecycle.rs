@@ -37,6 +37,7 @@ impl Gateway {
         &mut self,
         mechanism: SaslCredentials,
         client_properties: FieldTable,
+        vhost: Option<&str>,
     ) -> Result<Reply, Error> {
         let protocol = self.record.peer.protocol;
         let property = |key| {
@@ -68,6 +69,7 @@ impl Gateway {
         let attempt = Attempt {
             protocol: Protocol::Client { protocol, mechanism: name },
             client_id: client_id.as_deref(),
+            vhost,
             source: ClientAddress {
                 ip: self.record.peer.remote.ip(),
                 is_proxied: self.record.peer.is_proxied,

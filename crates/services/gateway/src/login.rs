@@ -29,6 +29,8 @@ pub struct Attempt<'a> {
     pub secret: Secret<'a>,
     /// Present for an MQTT client.
     pub client_id: Option<&'a str>,
+    /// Present for an MQTT client.
+    pub vhost: Option<&'a str>,
 }
 
 /// Authenticates a client, after a delay if its source address is throttled.
@@ -40,7 +42,7 @@ pub async fn authenticate(
     cx: &GatewayContext,
     attempt: Attempt<'_>,
 ) -> Result<Principal, LoginRefusal> {
-    let Attempt { protocol, source, user, secret, client_id } = attempt;
+    let Attempt { protocol, source, user, secret, client_id, vhost } = attempt;
     let from_loopback = source.is_local();
     // A dual-stack listener reports IPv4 clients as mapped IPv6 addresses.
     let source = source.ip.to_canonical();
@@ -50,6 +52,7 @@ pub async fn authenticate(
         address: source,
         from_loopback,
         client_id,
+        vhost,
         loopback_users: &cx.config.loopback_users,
         is_established: !matches!(secret, Secret::Password(_)),
     };

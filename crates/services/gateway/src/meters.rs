@@ -72,7 +72,6 @@ impl Meters {
         self.exchange.count_publish(targets);
         self.exchange.confirm_requested += u64::from(publish.confirm.is_some());
         if !targets.is_empty() {
-            self.counters.routed += 1;
             self.counters.routed_copies += targets.len() as u64;
         } else if publish.mandatory {
             self.exchange.returned += 1;

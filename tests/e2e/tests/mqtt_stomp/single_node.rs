@@ -340,6 +340,8 @@ async fn topic_permissions_separate_a_name_from_one_that_extends_it_with_a_dot(
             assert_not_authorized(connect(&device()).await.publish(forged).await);
         }
         assert_not_authorized(device().will(will(&topic, "off")).connect().await);
+        // The two users cannot have this permission at once.
+        assert_eq!(broker.api.delete(&format!("users/{user}")).status, 204);
     }
     // Other protocols can select the topic with a header.
     set_topic_permission(broker, "guest", r"^devices\.john\.", "");

@@ -256,6 +256,16 @@ pub struct ForgetRequest {
     pub keep_members: bool,
 }
 
+/// How to reset a node.
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct ResetRequest {
+    /// The node whose cluster to join, as `rabbit@HOST` or `NAME@ADDRESS:PORT`.
+    pub seed: Option<String>,
+    /// Whether messages may be deleted.
+    pub force: bool,
+}
+
 /// The queues that had a member on a forgotten node. Status 503 also has this field.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct ForgetResult {

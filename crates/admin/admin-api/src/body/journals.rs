@@ -14,7 +14,7 @@ pub struct Journal {
     pub uid: String,
     /// The nodes that have a copy.
     pub nodes: Vec<String>,
-    /// The active node according to the metadata.
+    /// The active node according to the metadata, unless it is down or cut off.
     pub active: Option<String>,
     pub backup: Option<String>,
     /// Whether the journal has ever had a backup.

@@ -139,7 +139,7 @@ pub(super) fn run(cx: &mut CommandContext<'_>, options: &RestoreOptions) -> Resu
     }
     let reason = "the restore has finished, but queues may lack messages that have not expired; \
         read the warnings above, and keep the backup";
-    Err(CommandError::new(Exit::Incomplete, reason))
+    Err(CommandError::incomplete(reason))
 }
 
 /// Returns the next frame of the current queue, or `None` at its end.

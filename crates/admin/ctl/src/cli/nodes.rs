@@ -33,8 +33,22 @@ pub enum NodeCommand {
     AwaitOnlineSynchronizedMirror,
     /// Rebalances the queue leaders, as is usual after an upgrade.
     PostUpgrade,
-    /// Fails if the node does not serve clients, which it begins to do when its process starts.
+    /// Drains the node, as the first step of `stop_app`, `reset`, `join_cluster` and `start_app`.
+    StopApp,
+    /// Revives the node, and waits until it serves clients. Fails after a refused `join_cluster`.
     StartApp,
+    /// Makes a node without messages or peers delete its definitions and join a cluster.
+    ///
+    /// The node needs the cluster's secret. It keeps trying after `--timeout` seconds (default 60).
+    JoinCluster {
+        /// A member, as `rabbit@HOST` if it is named after its host, or as `NAME@ADDRESS:PORT`.
+        seed: String,
+        /// Has no effect: every node stores the metadata on disk.
+        #[arg(long, aliases = ["disk", "ram"])]
+        disc: bool,
+    },
+    /// Like `reset --force` for a running node.
+    ForceReset,
     /// Puts a node into maintenance mode: closes client connections and moves queue leaders to
     /// other nodes.
     Drain {
@@ -89,11 +103,13 @@ pub enum NodeCommand {
         #[arg(long = "keep-members")]
         keep_members: bool,
     },
-    /// Removes a stopped node from its cluster and deletes all its data. Point `--url` at another
-    /// node of the cluster.
+    /// Deletes all data of a node.
+    ///
+    /// With a directory, removes that stopped node from its cluster first; point `--url` at another
+    /// node. Without one, a running node that has no peers starts empty at `start_app`.
     Reset {
-        /// The node's data directory.
-        directory: PathBuf,
+        /// The data directory of a stopped node.
+        directory: Option<PathBuf>,
         /// Proceed even if the cluster is unreachable or does not know the node, or if queues that
         /// exist only on this node are lost.
         #[arg(long)]

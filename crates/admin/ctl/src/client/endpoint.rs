@@ -115,8 +115,8 @@ impl Endpoint {
         };
         let mut lines = vec![match error {
             ureq::Error::Timeout(ureq::Timeout::PerRead) => format!(
-                "the node at {self} did not respond in time; the operation may still complete, so \
-                 check its result or raise --timeout"
+                "the node at {self} did not respond in time; raise --timeout. If the command \
+                 changes something, that may still complete"
             ),
             _ => format!("unable to reach the node at {self}: {error}"),
         }];

@@ -4,6 +4,7 @@ use std::fmt::Display;
 use std::path::Path;
 use std::sync::Arc;
 
+use runtime::text::read_commented;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -41,7 +42,7 @@ pub(super) fn config(options: &ConnectionOptions) -> Result<TlsConfig> {
 fn read_client_cert(chain: &Path, key: &Path, provider: &CryptoProvider) -> Result<ClientCert> {
     let chain = read_certificates(chain)?;
     let certificates = convert(&chain);
-    let pem = std::fs::read(key).map_err(|error| invalid(key, &error))?;
+    let pem = read_commented(key).map_err(|error| invalid(key, &error))?.into_bytes();
     // A parse error could quote the key.
     let no_key = || invalid(key, &"no private key in PEM format");
     // ureq panics on a key that is unsupported or does not match the certificate.
@@ -52,7 +53,7 @@ fn read_client_cert(chain: &Path, key: &Path, provider: &CryptoProvider) -> Resu
 }
 
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
-    let pem = std::fs::read(path).map_err(|error| invalid(path, &error))?;
+    let pem = read_commented(path).map_err(|error| invalid(path, &error))?.into_bytes();
     match CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>() {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
         _ => Err(invalid(path, &"no certificates in PEM format")),

@@ -182,6 +182,7 @@ fn queue_warnings(queue: &Queue) -> Vec<&'static str> {
              while this command is not running; keep it in use",
         ),
         (queue.messages().is_none(), "has no statistics; the migration waits for them"),
+        (queue.has_delayed(), "has delayed retries; the migration waits until they are due"),
         (keeps_waiting, "the shovel waits until its exclusive or single active consumer stops"),
         (has_consumers && !keeps_waiting, "its consumers compete with the shovel"),
         (

@@ -15,7 +15,7 @@ use super::plan::Snapshot;
 use super::queues::Queue;
 use super::state::{Record, Records};
 use super::streams;
-use crate::exit::{CommandError, Exit, Result};
+use crate::exit::{CommandError, Result};
 
 pub(super) const COLUMNS: [&str; 16] = [
     "vhost",
@@ -289,7 +289,7 @@ pub(super) fn verdict(rows: &[Row], has_delayed: bool) -> Result<()> {
         Err(CommandError::data(format!("{problems}. Keep RabbitMQ until these are dealt with")))
     } else if unverified > 0 {
         let advice = "None is known to be missing, and running the command again cannot tell more";
-        Err(CommandError::new(Exit::Incomplete, format!("{problems}. {advice}")))
+        Err(CommandError::incomplete(format!("{problems}. {advice}")))
     } else {
         Ok(())
     }

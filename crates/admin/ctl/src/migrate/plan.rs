@@ -144,6 +144,8 @@ pub(super) struct Plan {
     /// Queues that have messages to forward.
     backlog: Vec<Key>,
     messages: u64,
+    /// The part of the backlog that has delayed retries.
+    delayed: Vec<Key>,
     /// Queues for which either broker has no statistics, and streams whose end is unknown.
     unknown: Vec<Key>,
     /// Queues that could be drained if they existed on Leveret.
@@ -173,6 +175,7 @@ impl Plan {
                     is_full |= shovel.is_some_and(|shovel| shovel["state"] == "terminated");
                     plan.messages += count;
                     plan.backlog.push(key.clone());
+                    plan.delayed.extend(source.has_delayed().then(|| key.clone()));
                     let list =
                         if source.expires().is_some() { &mut expiring } else { &mut waiting };
                     list.extend(shovel.is_none().then_some(key));
@@ -218,13 +221,12 @@ impl Plan {
         for (reason, keys) in by_reason {
             lines.push(format!("  blocked: {}: {reason}", describe_some(&keys)));
         }
-        if !self.without_target.is_empty() {
-            let names = describe_some(&self.without_target);
-            lines.push(format!("  not drained, because they do not exist on Leveret: {names}"));
-        }
-        if !self.unknown.is_empty() {
-            let names = describe_some(&self.unknown);
-            lines.push(format!("  waiting for statistics or for the end of a stream: {names}"));
+        for (keys, state) in [
+            (&self.without_target, "not drained, because they do not exist on Leveret"),
+            (&self.unknown, "waiting for statistics or for the end of a stream"),
+            (&self.delayed, "waiting until delayed retries are due"),
+        ] {
+            lines.extend((!keys.is_empty()).then(|| format!("  {state}: {}", describe_some(keys))));
         }
         if !published.is_empty() {
             lines.push(format!(

@@ -9,8 +9,8 @@ use super::{is_selected, text};
 use crate::client::elements;
 
 pub(super) const PATH: &str = "queues?columns=vhost,name,type,durable,auto_delete,exclusive,\
-    arguments,effective_policy_definition,state,messages,messages_ready,consumers,\
-    exclusive_consumer_tag,delivery_limit,first_timestamp,next_offset,message_balance,\
+    arguments,effective_policy_definition,state,messages,messages_ready,messages_delayed,\
+    consumers,exclusive_consumer_tag,delivery_limit,first_timestamp,next_offset,message_balance,\
     counters_id,message_stats.publish,message_stats.ack,message_stats.deliver_get,\
     message_stats.deliver_no_ack,message_stats.get_no_ack";
 
@@ -55,6 +55,11 @@ impl Queue {
     pub(super) fn ready(&self) -> Option<u64> {
         let ready = self.0["messages_ready"].as_u64().filter(|_| !self.is_stream());
         self.messages().map(|all| ready.unwrap_or(all))
+    }
+
+    /// Whether messages wait for a retry, during which no shovel can take them.
+    pub(super) fn has_delayed(&self) -> bool {
+        self.0["messages_delayed"].as_u64().is_some_and(|count| count > 0)
     }
 
     pub(super) fn is_stream(&self) -> bool {

@@ -18,7 +18,7 @@ use super::source::Source;
 use super::{http, is_selected, text};
 use crate::cli::MigrateOptions;
 use crate::client::{Client, elements, encode_segment};
-use crate::exit::{CommandError, Exit, Result};
+use crate::exit::{CommandError, Result};
 use crate::run::CommandContext;
 
 /// With a virtual host's name appended, the global parameter that says that it may hold samples. It
@@ -170,7 +170,7 @@ pub(super) fn run(
     );
     match (left_out, failed) {
         (0, 0) => cx.print_result(&summary),
-        (_, 0) => Err(CommandError::new(Exit::Incomplete, summary)),
+        (_, 0) => Err(CommandError::incomplete(summary)),
         _ => Err(CommandError::data(summary)),
     }
 }

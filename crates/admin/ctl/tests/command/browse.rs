@@ -61,10 +61,10 @@ fn deletions_name_the_messages_that_remain() {
         (["-q", "delete_messages", "q", "--ids", "17,42"], r#""ids":["17","42"]"#),
         (["-q", "purge_queue", "q", "--group", "a"], r#""group":"a""#),
     ] {
-        let (exit, out, _, requests) =
+        let (exit, out, err, requests) =
             run_ctl(&args, &[(200, r#"{"deleted":1,"not_deleted":["42"]}"#)]);
-        assert_eq!(exit, Exit::Success);
-        assert!(out.contains("deleted: 1\n") && out.ends_with("or gone: 42\n"), "{out}");
+        assert_eq!(exit, Exit::Incomplete);
+        assert!(out.contains("deleted: 1\n") && err.ends_with("or gone: 42\n"), "{out}");
         assert!(requests[0].starts_with("POST /api/queues/%2F/q/messages/delete "), "{requests:?}");
         assert!(requests[0].contains(field), "{requests:?}");
     }

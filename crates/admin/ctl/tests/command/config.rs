@@ -14,7 +14,9 @@ fn rabbitmq_settings_are_translated_to_keys() {
         ("set_log_level info,journal=debug", "log.level", "info,journal=debug"),
         ("set_vm_memory_high_watermark 0.07", "memory.limit", "7%"),
         ("set_vm_memory_high_watermark 0", "memory.limit", "0"),
-        ("set_vm_memory_high_watermark absolute 2G", "memory.limit", "2GiB"),
+        ("set_vm_memory_high_watermark absolute 2G", "memory.limit", "2GB"),
+        ("set_vm_memory_high_watermark absolute 2Gi", "memory.limit", "2GiB"),
+        ("set_disk_free_limit 5000", "disk.free_limit", "5000B"),
         ("set_disk_free_limit 2GB", "disk.free_limit", "2GB"),
         ("set_config a.b 5", "a.b", "5"),
     ] {

@@ -74,6 +74,6 @@ fn missing_permission_is_not_reported_as_a_wrong_password() {
     let refused = [(401, r#"{"error":"not_authorised","reason":"Not administrator user"}"#)];
     let (exit, _, err, _) = run_ctl(&["--user", "app", "--password", "p", "list_users"], &refused);
     assert_eq!(exit, Exit::NoPermission);
-    assert!(err.contains("user 'app' lacks a permission or tag at http://127.0.0.1:"), "{err}");
+    assert!(err.contains("user 'app' is not allowed to do this at http://127.0.0.1:"), "{err}");
     assert!(err.ends_with(": Not administrator user\n") && !err.contains("password"), "{err}");
 }

@@ -38,7 +38,7 @@ fn port_connectivity_fails_for_a_closed_port_of_the_node() {
 fn rabbitmq_upgrade_drain_succeeds_if_leaders_cannot_move() {
     let report =
         ok::<DrainReport>(r#"{"leaders_stayed":[{"vhost":"/","name":"q","reason":"one member"}]}"#);
-    for (program, expected) in [("rabbitmq-upgrade", 0), ("leveretctl", 69)] {
+    for (program, expected) in [("rabbitmq-upgrade", 0), ("leveretctl", 3)] {
         let node = MockNode::start(vec![overview(), report]);
         let mut command = binary();
         command.arg0(program).env("LEVERET_URL", node.url()).args(["drain", "-t", "604800"]);

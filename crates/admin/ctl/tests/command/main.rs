@@ -158,7 +158,7 @@ fn reconcile_commands_print_status_plan_and_trigger_results() {
     let (exit, out, err, requests) = run_ctl(&["-s", "reconcile", "now"], &[(200, results)]);
     assert_eq!(
         (exit, out.as_str()),
-        (Exit::Unavailable, "leveret@a\tok\t\nleveret@b\terror\tit does not answer\n")
+        (Exit::Incomplete, "leveret@a\tok\t\nleveret@b\terror\tit does not answer\n")
     );
     assert!(err.contains("failed to trigger reconciliation on leveret@b"), "{err}");
     assert_eq!(requests, ["POST /api/reconciliation/now {}"]);

@@ -45,7 +45,7 @@ fn bulk_commands_print_one_row_per_queue() {
         {"vhost":"/","name":"q2","size":"?","result":"error: the operation timed out and may not have been completed"}]"#;
     let args = ["grow", "leveret@b", "even", "--queue-pattern", "^q"];
     let (exit, out, err, requests) = run_ctl(&args, &[(200, rows)]);
-    assert_eq!(exit, Exit::Unavailable);
+    assert_eq!(exit, Exit::Incomplete);
     assert_eq!(
         out,
         "Growing even quorum queues on leveret@b...\nvhost\tname\tsize\tresult\n/\tq1\t3\tok\n\
@@ -79,7 +79,7 @@ fn force_checkpoint_and_reclaim_memory_request_snapshots() {
     let rows = r#"[{"vhost":"/","name":"q1","result":"ok"},{"vhost":"/","name":"q2","result":"error: on leveret@b: the disk is full"}]"#;
     let args = ["force_checkpoint", "--queue-pattern", "^q", "--errors-only"];
     let (exit, out, err, requests) = run_ctl(&args, &[(200, rows)]);
-    assert_eq!(exit, Exit::Unavailable);
+    assert_eq!(exit, Exit::Incomplete);
     let expected = "Forcing checkpoint for all matching quorum queues...\nvhost\tname\tresult\n/\tq2\terror: on leveret@b: the disk is full\n";
     assert_eq!(out, expected);
     assert_eq!(err, "Error:\nthe operation failed for 1 of 2 queues\n");

@@ -14,7 +14,7 @@ fn replay_waits_for_its_end_and_prints_skip_reasons() {
         "skip_reasons":{"not_found":1,"not_ready":0}}"#;
     let args = ["-q", "replay_dead_letters", "dead", "--ids", "3,4"];
     let (exit, out, _, requests) = run_ctl(&args, &[STARTED, done].map(ok::<MoveStatus>));
-    assert_eq!(exit, Exit::Success);
+    assert_eq!(exit, Exit::Incomplete);
     assert_eq!(out, "id\t7\nstate\tcompleted\nmoved\t1\nskipped\t1\nnot_found\t1\n");
     assert!(requests[0].contains(r#""ids":["3","4"]"#), "{requests:?}");
     assert_eq!(requests[1], "GET /api/moves/%2F/7");

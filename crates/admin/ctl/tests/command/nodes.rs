@@ -24,7 +24,7 @@ fn a_node_is_drained_and_revived() {
         "leaders_stayed":[{"vhost":"/","name":"q","reason":"non_stable_members"}],
         "journals_stayed":[{"name":"orders","reason":"its backup is not in sync"}]}"#;
     let (exit, out, err, _) = run_ctl(&["-s", "drain"], &[overview(), ok::<DrainReport>(stayed)]);
-    assert_eq!(exit, Exit::Unavailable);
+    assert_eq!(exit, Exit::Incomplete);
     assert!(
         out.ends_with("/\tq\tnon_stable_members\norders\tits backup is not in sync\n"),
         "{out}"

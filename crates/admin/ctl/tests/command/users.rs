@@ -45,6 +45,6 @@ fn import_prints_skipped_objects_even_if_silent() {
     let (code, out, _) = run_process(&mut command, "{}");
     assert_eq!(
         (code, out.as_str()),
-        (0, "skipped p in vhost '/': why\nskipped q in vhost 'v': why\n")
+        (3, "skipped p in vhost '/': why\nskipped q in vhost 'v': why\n")
     );
 }

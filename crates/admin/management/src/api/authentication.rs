@@ -9,6 +9,7 @@ use axum::extract::State;
 use axum::http::request::Parts;
 use axum::http::{HeaderName, StatusCode, header};
 use metadata::access::LoginRefusal;
+use metadata::boot::INTERNAL_USER;
 use model::address::ClientAddress;
 use serde::Deserialize;
 use utoipa::ToSchema;
@@ -101,10 +102,21 @@ async fn login(
     Ok((cookie, ApiResponse::json(&"ok")))
 }
 
-/// Clears the session cookie.
+/// Ends the login session on all nodes, and clears its cookie.
+///
+/// If the status is 503, the cookie is cleared too, but a copy of it stays valid.
 #[utoipa::path(delete, path = "/login", responses((status = 204)))]
-async fn logout(State(api): State<Api>, parts: Parts) -> (SetCookie, ApiResponse) {
-    (set_cookie(&api, &parts, "", Duration::ZERO), ApiResponse::NoContent)
+async fn logout(State(api): State<Api>, parts: Parts) -> (SetCookie, ApiResult) {
+    let (state, cookie) = (api.node.state(), set_cookie(&api, &parts, "", Duration::ZERO));
+    let found = api.session_key.verify(&state, &parts.headers, Duration::MAX, now_ms());
+    let commands = found.map(|(session, issued)| session.log_out(&state, issued, now_ms()));
+    for (index, command) in commands.into_iter().flatten().enumerate() {
+        // Another node may have deleted an old record already.
+        if let (0, Err(refusal)) = (index, api.node.submit_imported(command, INTERNAL_USER).await) {
+            return (cookie, Err(refusal.into()));
+        }
+    }
+    (cookie, Ok(ApiResponse::NoContent))
 }
 
 fn set_cookie(api: &Api, request: &Parts, token: &str, max_age: Duration) -> SetCookie {
@@ -144,7 +156,7 @@ pub(super) async fn authenticate(api: &Api, parts: &Parts) -> ApiResult<Principa
         Err(error) if error.status.is_server_error() => Err(error),
         result => Ok(result.ok()),
     };
-    let session_user = match session {
+    let session_user = match session.map(|(session, _)| session) {
         Some(Session::Internal(user)) => {
             let principal = unless_denied(check_credentials(node, parts, &user.name, None).await)?;
             principal.filter(|principal| principal.incarnation == user.incarnation)
@@ -164,7 +176,7 @@ pub(super) async fn authenticate(api: &Api, parts: &Parts) -> ApiResult<Principa
 
 /// Verifies the credentials and checks that the user has a management tag. `password` is `None`
 /// if a session identifies an internal user.
-async fn check_credentials(
+pub(crate) async fn check_credentials(
     node: &dyn AdminApi,
     parts: &Parts,
     user: &str,

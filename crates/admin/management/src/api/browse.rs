@@ -58,7 +58,8 @@ const SCAN_PAGE_MESSAGES: usize = 1000;
 pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::VhostPermission, handler!(list)),
-        Route::new(Access::VhostPermission, handler!(get)),
+        Route::new(Access::VhostPermission, handler!(get))
+            .alias("/exchanges/{vhost}/{exchange}/delayed/{id}"),
     ]
 }
 
@@ -189,11 +190,15 @@ async fn list(uri: OriginalUri, cx: RequestContext) -> ApiResult {
 
 /// Returns a message without changing it.
 ///
-/// Requires read permission on the queue, which must not be exclusive.
+/// Requires read permission on the queue, which must not be exclusive, or on the delayed exchange
+/// and the routing key.
 #[utoipa::path(get, path = "/queues/{vhost}/{name}/messages/{id}", params(MessageParams),
     responses((status = 200, body = QueuedMessage)))]
 async fn get(uri: OriginalUri, cx: RequestContext) -> ApiResult {
-    let queue = find_readable(&cx).await?;
+    let queue = match cx.param("exchange") {
+        Some(_) => super::delayed::find_delay_queue(&cx, Right::Read).await?.id,
+        None => find_readable(&cx).await?,
+    };
     let params: MessageParams = parse_query(&uri.0)?;
     let truncate = params.truncate.unwrap_or(DEFAULT_BODY_BYTES).min(MAX_BODY_BYTES);
     let not_found = || ApiError::new(StatusCode::NOT_FOUND, "not_found", "message_not_found");
@@ -203,6 +208,14 @@ async fn get(uri: OriginalUri, cx: RequestContext) -> ApiResult {
     let cursor = Cursor::Range(SeqRange { first: seq, last: seq });
     let page = read_page(&cx, queue, cursor, 1, truncate).await?;
     let entry = page.messages.first().ok_or_else(not_found)?;
+    if let [vhost, exchange] = cx.params()
+        && cx.param("exchange").is_some()
+    {
+        let (access, key) = (cx.user.access(&cx.state, vhost).await?, entry.message.routing_key());
+        cx.user
+            .authorize(&access, |it| it.check_exchange_message(&cx.state, exchange, key))
+            .await?;
+    }
     Ok(ApiResponse::json(&QueuedMessage::new(entry, truncate)))
 }
 

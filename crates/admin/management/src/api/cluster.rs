@@ -16,6 +16,7 @@ use futures_util::{StreamExt as _, stream};
 use metadata::objects::journal::Journal;
 use metadata::objects::member::{Member, MemberStage};
 use metadata::objects::queue::{Location, Queue};
+use metadata::state::State;
 use model::id::NodeId;
 use tokio::time::Instant;
 
@@ -93,22 +94,34 @@ pub(super) async fn remove(
     if !nodes.iter().any(is_known) {
         return Err(ApiError::unknown_node(name));
     }
+    let mut journals = Ok(());
     if !force {
-        check_journals(&cx, &nodes).await?;
-        verify_remaining_copies(&cx, &nodes).await?;
+        journals = check_journals(&cx, &nodes).await;
+        if journals.is_ok() {
+            verify_remaining_copies(&cx, &nodes).await?;
+        }
         cx.refresh_state().await?;
     }
+    let is_only_on = |queue: &Queue| is_only_on(&cx.state, queue, &nodes);
     let queues = cx.state.all_queues().map(|queue| &**queue);
-    let lost_queues: Vec<&Queue> = queues.filter(|queue| is_only_on(queue, &nodes)).collect();
+    let lost_queues: Vec<&Queue> = queues.filter(|queue| is_only_on(queue)).collect();
+    let row = |queue: &Queue, result: &str| {
+        let (result, size) = (result.to_owned(), Some(NumberOrText::Number(0)));
+        QueueResult { result, size, ..QueueResult::new(queue, None) }
+    };
     if !lost_queues.is_empty() && !force {
         let reason = format!(
-            "{} queues are only on {name} and would be lost, such as {}; use --force to accept \
-             the loss",
+            "{} queues are only on {name} and would be lost, such as {}; {}",
             lost_queues.len(),
-            examples(&lost_queues)
+            examples(&lost_queues),
+            journals.err().map_or("use --force to accept the loss".to_owned(), |it| it.reason)
         );
-        return Err(ApiError::precondition_failed(reason));
+        let queues = lost_queues.iter().map(|queue| row(queue, "would be lost")).collect();
+        let error = ApiError::precondition_failed(reason);
+        let body = with_fields(error.body(), ForgetResult { queues });
+        return Ok(ApiResponse::Status(error.status, body));
     }
+    journals?;
     let recorded: Vec<NodeId> =
         nodes.iter().copied().filter(|node| cx.state.node(*node).is_some()).collect();
     // The node may be unreachable only from here. Check with the metadata leader before removing
@@ -133,7 +146,7 @@ pub(super) async fn remove(
     let mut rows = if keep_members {
         Vec::new()
     } else {
-        replicas::shrink_all(&cx, &nodes, false, |queue| !is_only_on(queue, &nodes)).await
+        replicas::shrink_all(&cx, &nodes, false, |queue| !is_only_on(queue)).await
     };
     let failed = rows.iter().filter(|row| !row.is_ok()).count();
     if failed > 0 {
@@ -152,10 +165,11 @@ pub(super) async fn remove(
     }
     // These quorum queues have no member left to lead them. Classic queues are deleted together
     // with the node record.
-    for queue in lost_queues.into_iter().filter(|queue| queue.has_raft_group() && !keep_members) {
-        cx.node.delete_lost_queue(queue.id).await?;
-        let (result, size) = ("lost".to_owned(), Some(NumberOrText::Number(0)));
-        rows.push(QueueResult { result, size, ..QueueResult::new(queue, None) });
+    for queue in lost_queues {
+        if queue.has_raft_group() && !keep_members {
+            cx.node.delete_lost_queue(queue.id).await?;
+        }
+        rows.push(row(queue, "lost"));
     }
     for node in recorded {
         cx.node.forget(node, false).await?;
@@ -257,11 +271,12 @@ async fn verify_remaining_copies(cx: &RequestContext, nodes: &[NodeId]) -> ApiRe
     Ok(())
 }
 
-fn is_only_on(queue: &Queue, nodes: &[NodeId]) -> bool {
+fn is_only_on(state: &State, queue: &Queue, nodes: &[NodeId]) -> bool {
     match queue.location() {
         Location::Node(home) => queue.durable && nodes.contains(&home),
-        // Queues in named journals are covered by `check_journals`.
-        Location::Pair(_) => false,
+        Location::Pair(name) => {
+            state.journal(name).is_some_and(|it| it.nodes().all(|node| nodes.contains(&node)))
+        }
         Location::RaftGroup => queue.nodes().all(|node| nodes.contains(&node)),
     }
 }

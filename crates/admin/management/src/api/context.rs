@@ -1,7 +1,7 @@
 //! The middleware that enforces the access of a route and builds the context for its handler.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use admin_api::AdminApi;
 use auth::Principal;
@@ -79,6 +79,8 @@ pub struct RequestContext {
     pub(super) raw_body: bytes::Bytes,
     /// The memory for the body. A handler that works while it streams its response must keep it.
     pub(super) body_memory: Option<Reservation>,
+    /// The nodes that may be running, but did not respond to a query for statistics.
+    pub(super) missing_nodes: Arc<OnceLock<String>>,
     /// The path parameters by name, in path order.
     params: Vec<(String, Segment)>,
 }
@@ -224,6 +226,7 @@ pub(super) async fn guard(
         body: JsonObject::new(),
         raw_body: bytes::Bytes::new(),
         body_memory: None,
+        missing_nodes: Arc::default(),
     };
     let request = Request::from_parts(parts, body);
     let response = Box::pin(handle(cx, template, options, request, next));
@@ -272,8 +275,15 @@ async fn handle(
             _ => {}
         }
         let (node, memory) = (Arc::clone(&cx.node), cx.memory.clone());
+        let missing_nodes = Arc::clone(&cx.missing_nodes);
         parts.extensions.insert(Arc::new(cx));
         let mut response = next.run(Request::from_parts(parts, axum::body::Body::empty())).await;
+        // The queues of a missing node are listed, as unavailable.
+        if ["connections", "channels", "consumers"].iter().any(|kind| template.contains(kind))
+            && let Some(Ok(nodes)) = missing_nodes.get().map(|nodes| nodes.parse())
+        {
+            response.headers_mut().insert(admin_api::NODES_MISSING, nodes);
+        }
         // After 202, the change is still in progress.
         if options.changes_policies && matches!(response.status().as_u16(), 200 | 201 | 204) {
             report_nodes_behind(&*node, &mut response).await;

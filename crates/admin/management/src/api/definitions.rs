@@ -27,6 +27,7 @@ use admin_api::shovels::{COMPONENT as SHOVEL, StoredShovel};
 use admin_api::{AdminApi, from_json, version};
 use axum::http::{HeaderMap, StatusCode, header};
 use futures_util::future::BoxFuture;
+use memchr::memmem;
 use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers};
 use metadata::limits::Limits;
 use metadata::object_name::ObjectName;
@@ -221,14 +222,13 @@ pub(super) fn extract_json(headers: &HeaderMap, bytes: Vec<u8>) -> ApiResult<Vec
         .and_then(|kind| kind.split_once("boundary="))
         .map(|(_, boundary)| boundary.trim_matches('"').to_owned());
     let Some(boundary) = boundary else { return Ok(bytes) };
-    let text = String::from_utf8_lossy(&bytes);
-    let file = text
-        .split(&format!("--{boundary}"))
-        .filter_map(|part| part.split_once("\r\n\r\n"))
-        .find(|(part_headers, _)| part_headers.contains("name=\"file\""))
-        .map(|(_, content)| content.trim_end_matches("\r\n").to_owned());
-    let file = file.ok_or_else(|| ApiError::bad_request("the form has no part named file"))?;
-    Ok(file.into_bytes())
+    // The file need not be UTF-8.
+    let file = || {
+        let part = &bytes[memmem::find(&bytes, b" name=\"file\"")?..];
+        let content = &part[memmem::find(part, b"\r\n\r\n")? + 4..];
+        Some(content[..memmem::find(content, format!("\r\n--{boundary}").as_bytes())?].to_vec())
+    };
+    file().ok_or_else(|| ApiError::bad_request("the form has no part named file"))
 }
 
 /// Imports definitions from JSON, or from the `file` part of a multipart form.
@@ -459,6 +459,11 @@ pub fn plan_import(
     user: &str,
     skips_invalid: bool,
 ) -> ApiResult<ImportPlan> {
+    let is_known = |key: &str| key.starts_with("rabbit") || SECTIONS.iter().any(|it| it.0 == key);
+    if !body.is_empty() && !body.keys().any(|key| is_known(key)) {
+        let reason = "these are not definitions: there is no list such as users or queues";
+        return Err(ApiError::bad_request(reason));
+    }
     let mut plan = ImportPlan { skips_invalid, ..ImportPlan::default() };
     let is_own_export = body.get("product_name").is_some_and(|name| name == version::PRODUCT_NAME);
     let first_section = if vhost.is_some() { CLUSTER_SECTIONS } else { 0 };
@@ -526,6 +531,18 @@ pub fn plan_import(
     Ok(plan)
 }
 
+/// Removes the objects that an import of `body` has skipped.
+pub fn remove_skipped(body: &mut JsonObject, skipped: &[SkippedDefinition]) {
+    let skipped: BTreeSet<_> = skipped.iter().map(|it| (&*it.object, &*it.vhost)).collect();
+    for (key, section) in SECTIONS {
+        let Some(Value::Array(entries)) = body.get_mut(key) else { continue };
+        entries.retain(|entry| {
+            let name = entry.as_object().map(|entry| skip(name_entry(section, entry, None), ""));
+            name.is_none_or(|it| !skipped.contains(&(&*it.object, &*it.vhost)))
+        });
+    }
+}
+
 /// Names an entry, which may be malformed.
 fn name_entry(section: Section, entry: &JsonObject, vhost: Option<&str>) -> ObjectName {
     let text = |key| text_field(entry, key).unwrap_or_default();
@@ -584,6 +601,7 @@ fn add_entry(
         }
         Section::TopicPermissions => {
             let permission = permissions::parse_topic(entry, &vhost?, &text_field(entry, "user")?)?;
+            state.check_namesakes(&permission)?;
             commands.push(Command::PutTopicPermission(permission));
         }
         Section::GlobalParameters => {

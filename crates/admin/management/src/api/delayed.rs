@@ -142,7 +142,7 @@ async fn cancel(cx: RequestContext) -> ApiResult {
 }
 
 /// Checks `right` on the exchange in the path, and looks up its delay queue.
-async fn find_delay_queue(cx: &RequestContext, right: Right) -> ApiResult<&Queue> {
+pub(super) async fn find_delay_queue(cx: &RequestContext, right: Right) -> ApiResult<&Queue> {
     let [vhost, name] = cx.params();
     let access = cx.user.access(&cx.state, vhost).await?;
     cx.user.authorize(&access, |access| access.check_exchange(right, name)).await?;

@@ -111,7 +111,7 @@ pub(super) async fn collect(
             all.extend(series);
         }
     }
-    let missing = cx.state.nodes().filter(|node| !responded.contains(&node.id));
+    let missing = cx.state.nodes().filter(|node| !node.lost && !responded.contains(&node.id));
     (discards::merge(all), missing.map(|node| qualified_node_name(&node.name)).collect())
 }
 

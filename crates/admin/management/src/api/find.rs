@@ -164,6 +164,9 @@ fn find_reason(
     if state != MessageState::Ready {
         return describe_state(state).1.filter(|_| queue.delayed_exchange.is_none());
     }
+    if entry.ttl.is_some_and(|left| left.0 == 0) {
+        return Some("expired");
+    }
     let stats = &info?.stats;
     match stats.waiting_for? {
         WaitReason::Consumers if stats.consumers == 0 => Some("no_consumers"),

@@ -112,11 +112,16 @@ async fn check_local_alarms(cx: RequestContext) -> ApiResponse {
     check_alarms(&cx.node.stats(), &[], "There are alarms in effect on the node")
 }
 
-/// Always succeeds, because virtual hosts cannot stop.
+/// Checks that the node can serve its virtual hosts, which needs a majority of the cluster.
 #[utoipa::path(get, path = "/health/checks/virtual-hosts",
-    responses((status = 200, body = HealthCheck)))]
-async fn check_vhosts() -> ApiResponse {
-    ok()
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
+async fn check_vhosts(cx: RequestContext) -> ApiResponse {
+    respond(serves_vhosts(&cx.node.stats()))
+}
+
+fn serves_vhosts(stats: &NodeStats) -> HealthCheck {
+    let failure = "the node is starting, or cannot reach a majority of the cluster";
+    outcome(stats.serving && stats.metadata_current, failure)
 }
 
 /// Checks that the node's journal has not lost data.
@@ -214,14 +219,7 @@ async fn check_quorum_critical(cx: RequestContext) -> ApiResponse {
     if cx.node.other_nodes().is_empty() {
         return respond(HealthCheck::new(HealthStatus::Ok, Some("single node cluster")));
     }
-    let stats = cx.node.stats();
-    if stats.draining {
-        return respond(HealthCheck::new(
-            HealthStatus::Ok,
-            Some("the node is in maintenance mode"),
-        ));
-    }
-    let local_name = stats.name;
+    let local_name = cx.node.stats().name;
     let health = cx.node.member_health(None).await;
     let names = cx.node.node_names();
     let local_id = names.find(&local_name);
@@ -390,16 +388,16 @@ async fn check_leaders(cx: RequestContext) -> ApiResult {
     })
 }
 
-/// As in RabbitMQ 4, only checks that the virtual host exists.
+/// Checks that the virtual host exists, and that the node can serve it.
 #[utoipa::path(get, path = "/aliveness-test/{vhost}",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
 async fn check_aliveness(cx: RequestContext) -> ApiResult {
     let [vhost] = cx.params();
     cx.require_vhost_visible(vhost)?;
-    Ok(ok())
+    Ok(respond(serves_vhosts(&cx.node.stats())))
 }
 
-/// Reports resource alarms with status 200, for older tools.
+/// Reports resource alarms and a missing majority with status 200, for older tools.
 #[utoipa::path(get, path = "/healthchecks/node", responses((status = 200, body = HealthCheck)))]
 async fn check_legacy(cx: RequestContext) -> ApiResult {
     let stats = cx.node.stats();
@@ -412,7 +410,8 @@ async fn check_legacy(cx: RequestContext) -> ApiResult {
         }
         has_alarm = node.memory_alarm || node.disk_alarm;
     }
-    Ok(ApiResponse::json(&outcome(!has_alarm, "resource alarm(s) in effect")))
+    let alarm = has_alarm.then(|| HealthCheck::failed("resource alarm(s) in effect"));
+    Ok(ApiResponse::json(&alarm.unwrap_or_else(|| serves_vhosts(&stats))))
 }
 
 /// Returns the quorum queues for which a responding member node has no data.

@@ -590,7 +590,9 @@ fn describe(cx: &RequestContext, journal: &journal::Journal) -> Journal {
     Journal {
         name: journal.name.to_string(),
         uid: journal.uid.to_string(),
-        active: journal.active.map(|served| name(NodeId(served.node))),
+        active: journal.active.map(|served| name(NodeId(served.node))).filter(|active| {
+            !cx.node.other_nodes().iter().any(|other| other.name == *active && !other.running)
+        }),
         backup: journal.peer_of(journal.home()).map(name),
         nodes: journal.nodes().map(name).collect(),
         paired: journal.paired,

@@ -105,7 +105,10 @@ async fn publish(cx: RequestContext) -> ApiResult {
     let body = match payload_encoding {
         PayloadEncoding::String => payload.into_bytes(),
         PayloadEncoding::Base64 => {
-            STANDARD.decode(payload).map_err(|_| ApiError::bad_request("payload is not base64"))?
+            // Encoders wrap their lines.
+            STANDARD
+                .decode(payload.replace(['\r', '\n'], ""))
+                .map_err(|_| ApiError::bad_request("payload is not base64"))?
         }
     };
     let request = PublishRequest {

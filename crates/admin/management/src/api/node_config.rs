@@ -1,8 +1,10 @@
-//! `/nodes/NODE/config` and `/nodes/NODE/shutdown`. RabbitMQ offers these operations only as CLI
-//! commands.
+//! `/nodes/NODE/config`, `reset`, `start` and `shutdown`. RabbitMQ offers these operations only as
+//! CLI commands.
 
-use admin_api::body::cluster::ConfigValue;
-use admin_api::request::{Config, NodesExt as _, ReloadConfig, SetConfig, Shutdown};
+use admin_api::body::cluster::{ConfigValue, ResetRequest};
+use admin_api::request::{
+    Config, NodesExt as _, ReloadConfig, Reset, SetConfig, Shutdown, StartApp,
+};
 use admin_api::view::config::{ConfigSetting, ReloadReport};
 
 use super::access::Access;
@@ -17,6 +19,8 @@ pub(super) fn routes() -> Vec<Route> {
         Route::new(Access::Administrator, handler!(list)),
         Route::new(Access::Administrator, handler!(reload)),
         Route::new(Access::Administrator, handler!(set)),
+        Route::new(Access::Administrator, handler!(reset)),
+        Route::new(Access::Administrator, handler!(start)),
         Route::new(Access::Administrator, handler!(shutdown)),
     ]
 }
@@ -49,6 +53,24 @@ async fn set(cx: RequestContext) -> ApiResult {
     let ConfigValue { value } = cx.decode()?;
     cx.node.call_audited(node, SetConfig { key: key.to_owned(), value }, &cx.actor).await?;
     Ok(ApiResponse::NoContent)
+}
+
+/// Drains a node that is alone, and deletes its data when it is started or joins `seed`.
+#[utoipa::path(post, path = "/nodes/{node}/reset", request_body = ResetRequest,
+    responses((status = 202)))]
+async fn reset(cx: RequestContext) -> ApiResult {
+    let [name] = cx.params();
+    let ResetRequest { seed, force } = cx.decode()?;
+    cx.node.call_audited(resolve_node(&cx, name)?, Reset { seed, force }, &cx.actor).await?;
+    Ok(ApiResponse::Accepted)
+}
+
+/// Revives a node, unless it has failed to join a cluster.
+#[utoipa::path(post, path = "/nodes/{node}/start", responses((status = 202)))]
+async fn start(cx: RequestContext) -> ApiResult {
+    let [name] = cx.params();
+    cx.node.call(resolve_node(&cx, name)?, StartApp).await?;
+    Ok(ApiResponse::Accepted)
 }
 
 /// Stops a node, as on SIGTERM. The response does not wait for the node to exit.

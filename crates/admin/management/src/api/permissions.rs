@@ -166,6 +166,7 @@ async fn put_topic(cx: RequestContext) -> ApiResult {
     let [vhost, user] = cx.params();
     require_vhost_and_user(&cx, vhost, user)?;
     let permission = parse_topic(&cx.body, vhost, user)?;
+    cx.state.check_namesakes(&permission)?;
     let command = Command::PutTopicPermission(permission);
     Ok(ApiResponse::for_put(cx.submit(command).await?))
 }

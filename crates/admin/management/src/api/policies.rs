@@ -83,15 +83,32 @@ async fn get_regular(cx: RequestContext) -> ApiResult {
 async fn put_regular(cx: RequestContext) -> ApiResult<Response> {
     let [vhost, name] = cx.params();
     let policy = parse(&cx.body, vhost, name)?;
-    if !cx.user.is_administrator() {
-        let access = cx.user.access(&cx.state, vhost).await?;
-        cx.user
-            .authorize(&access, |access| access.check_policy(&cx.state, &policy.definition))
-            .await?;
-    }
+    authorize(&cx, vhost, name, Some(&policy)).await?;
     let is_new = cx.submit(Command::PutPolicy(policy)).await?;
     let warning = describe_skipped(&cx.node.state(), vhost, name).map(|text| [(WARNING, text)]);
     Ok((warning, ApiResponse::for_put(is_new)).into_response())
+}
+
+/// Checks that the user may replace the policy `name` with `new`, or delete it.
+async fn authorize(
+    cx: &RequestContext,
+    vhost: &str,
+    name: &str,
+    new: Option<&Policy>,
+) -> ApiResult<()> {
+    if cx.user.is_administrator() {
+        return Ok(());
+    }
+    let (state, access) = (&cx.state, cx.user.access(&cx.state, vhost).await?);
+    let has_mqtt = cx.node.stats().listeners.iter().any(|it| it.protocol.contains("mqtt"))
+        || state.queues(vhost).any(|it| model::mqtt::is_subscription_queue(&it.name));
+    let check = |access: &metadata::access::Access| {
+        for policy in new.into_iter().chain(state.policy(vhost, name)) {
+            access.check_policy_scope(state, policy, has_mqtt)?;
+        }
+        new.map_or(Ok(()), |new| access.check_policy_targets(state, &new.definition))
+    };
+    Ok(cx.user.authorize(&access, check).await?)
 }
 
 /// Names the queues that a policy matches, but whose type does not support it. The text is ASCII.
@@ -121,6 +138,7 @@ fn describe_skipped(state: &State, vhost: &str, name: &str) -> Option<String> {
 async fn delete_regular(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.state.policy(vhost, name).ok_or_else(|| ApiError::missing_in("Policy", vhost, name))?;
+    authorize(&cx, vhost, name, None).await?;
     let command = Command::DeletePolicy { vhost: vhost.into(), name: name.into() };
     cx.submit(command).await?;
     Ok(ApiResponse::NoContent)

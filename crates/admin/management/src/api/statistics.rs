@@ -36,6 +36,14 @@ impl RequestContext {
     pub(super) async fn cluster_stats(&self, query: StatsQuery) -> ClusterStats {
         let (state, names) = (self.node.state(), self.node.node_names());
         let reports = self.collect_reports(query.clone()).await;
+        let responded: Vec<&str> = reports.iter().map(|report| names.name_of(report.id)).collect();
+        let others = self.node.other_nodes().into_iter().filter(|it| !it.has_stopped);
+        let missing = others.map(|it| it.name).filter(|name| !responded.contains(&name.as_str()));
+        if let (true, Some(nodes)) =
+            (query.cluster_wide, missing.reduce(|all, it| all + ", " + &it))
+        {
+            self.missing_nodes.get_or_init(|| nodes);
+        }
         cluster_stats::merge(&state, &names, &query, reports)
     }
 

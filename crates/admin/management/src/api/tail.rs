@@ -74,7 +74,7 @@ async fn poll(cx: RequestContext) -> ApiResult {
         }
     }
     result.messages.sort_by_key(|message| message.time);
-    let missing = cx.state.nodes().filter(|node| !responded.contains(&node.id));
+    let missing = cx.state.nodes().filter(|node| !node.lost && !responded.contains(&node.id));
     result.unreachable_nodes = missing.map(|node| node.name.to_string()).collect();
     Ok(ApiResponse::json(&result))
 }

@@ -4,6 +4,7 @@
 //! an object as a string of JSON. A field that is null counts as absent. Serde buffers the fields
 //! of a flattened struct, so those are not converted.
 
+use std::borrow::Cow;
 use std::fmt::Display;
 
 use admin_api::from_json;
@@ -19,12 +20,9 @@ const MAX_EMBEDDED_BYTES: usize = 16 << 10;
 
 pub type JsonObject = Map<String, Value>;
 
-/// Parses a body, ignoring a byte order mark. An empty body yields an empty object.
+/// Parses a body. An empty body yields an empty object.
 pub fn parse(bytes: &[u8]) -> ApiResult<JsonObject> {
-    match serde_json::from_slice(json_text(bytes)) {
-        Ok(Value::Object(fields)) => Ok(fields),
-        _ => Err(ApiError::bad_request("not_json")),
-    }
+    serde_json::from_str(&json_text(bytes)?).map_err(not_json)
 }
 
 /// Converts an object to the type of a body.
@@ -35,10 +33,14 @@ pub fn decode<T: DeserializeOwned>(object: &JsonObject) -> ApiResult<T> {
     T::deserialize(MapDeserializer::new(fields(object).filter(|(_, field)| !field.value.is_null())))
 }
 
-/// Strips the byte order mark, and replaces a blank body with `{}`.
-pub(super) fn json_text(bytes: &[u8]) -> &[u8] {
-    let bytes = bytes.strip_prefix(b"\xEF\xBB\xBF").unwrap_or(bytes);
-    if bytes.iter().all(u8::is_ascii_whitespace) { b"{}" } else { bytes }
+/// Decodes a body, and replaces a blank one with `{}`.
+pub(super) fn json_text(bytes: &[u8]) -> ApiResult<Cow<'_, str>> {
+    let text = runtime::text::decode(bytes).map_err(not_json)?;
+    Ok(if text.trim_ascii_start().is_empty() { "{}".into() } else { text })
+}
+
+pub(super) fn not_json(cause: impl Display) -> ApiError {
+    ApiError::bad_request("not_json").with_detail(format!("This is not a JSON object: {cause}"))
 }
 
 /// The error for a missing required field, in RabbitMQ's format.

@@ -32,7 +32,11 @@ pub(crate) async fn protect(
     let cors = cors_headers(&config, &request);
     let is_cross_origin = is_cross_origin(&request);
     let is_scripted = request.headers().contains_key("x-requested-with");
-    if is_cross_origin || !is_scripted {
+    // A logout must see the session that it ends. No form or link can send `DELETE`.
+    let is_logout = request.method() == Method::DELETE
+        && request.uri().path().trim_end_matches('/')
+            == format!("{}/api/login", config.path_prefix);
+    if is_cross_origin || !(is_scripted || is_logout) {
         request.headers_mut().remove(header::COOKIE);
     }
     let refusal = if !is_cross_origin || request.method().is_safe() {

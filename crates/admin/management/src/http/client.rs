@@ -14,6 +14,10 @@ use runtime::sockets::proxy::TrustedProxies;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Https;
 
+/// Marks a request whose client has presented a trusted certificate.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ClientCertificate;
+
 /// Marks a request on the control socket, which needs no credentials.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ControlSocket;
@@ -21,20 +25,31 @@ pub(crate) struct ControlSocket;
 /// The other end of a connection.
 #[derive(Debug)]
 pub(crate) enum Client {
-    Network { address: ClientAddress, is_tls: bool, proxies: TrustedProxies, permit: Permit },
-    Control { path_prefix: Arc<str> },
+    Network {
+        address: ClientAddress,
+        is_tls: bool,
+        has_certificate: bool,
+        proxies: TrustedProxies,
+        permit: Permit,
+    },
+    Control {
+        path_prefix: Arc<str>,
+    },
 }
 
 impl Client {
     /// Adds a [`ClientAddress`], a [`Permit`] and possibly [`Https`], or else [`ControlSocket`].
     pub(crate) fn annotate(&self, request: &mut Request) {
         match self {
-            Self::Network { address, is_tls, proxies, permit } => {
+            Self::Network { address, is_tls, has_certificate, proxies, permit } => {
                 let (ip, is_https) = resolve(address.ip, *is_tls, request.headers(), proxies);
                 let is_proxied = address.is_proxied || names_public_site(request.headers());
                 let extensions = request.extensions_mut();
                 extensions.insert(ClientAddress { ip, is_proxied });
                 extensions.insert(permit.clone());
+                if *has_certificate {
+                    extensions.insert(ClientCertificate);
+                }
                 if is_https {
                     extensions.insert(Https);
                 }

@@ -32,8 +32,8 @@ impl ApiError {
     }
 
     pub fn body(&self) -> ErrorBody {
-        let (reason, detail) = (self.reason.clone(), self.detail.clone());
-        ErrorBody { error: Some(self.error.to_owned()), reason, detail }
+        let detail = self.detail.clone().or_else(|| super::sentences::explain(&self.reason));
+        ErrorBody { error: Some(self.error.to_owned()), reason: self.reason.clone(), detail }
     }
 
     pub fn bad_request(reason: impl Into<String>) -> Self {

@@ -1,6 +1,8 @@
 //! Conversion between AMQP field tables and JSON.
 
 use amq_protocol_types::{AMQPValue, FieldTable};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Number, Value};
 
 use super::error::{ApiError, ApiResult};
@@ -8,7 +10,7 @@ use super::error::{ApiError, ApiResult};
 /// `serde_json` fails to parse an object whose first key is one of its own markers.
 pub const RESERVED_KEY_PREFIX: &str = "$serde_json::private::";
 
-/// Converts a table to JSON. Invalid UTF-8 is replaced.
+/// Converts a table to JSON.
 pub fn to_json(table: &FieldTable) -> Map<String, Value> {
     table.into_iter().map(|(key, value)| (escape_key(key.as_str()), value_to_json(value))).collect()
 }
@@ -17,6 +19,12 @@ pub fn to_json(table: &FieldTable) -> Map<String, Value> {
 /// client must not be able to make them fail.
 pub fn escape_key(key: &str) -> String {
     if key.starts_with(RESERVED_KEY_PREFIX) { format!("\\{key}") } else { key.to_owned() }
+}
+
+/// Other bytes than UTF-8 are shown as in RabbitMQ.
+fn to_text(bytes: &[u8]) -> Value {
+    let encoded = |_| format!("Not UTF-8, base64 is: {}", STANDARD.encode(bytes));
+    str::from_utf8(bytes).map_or_else(encoded, str::to_owned).into()
 }
 
 pub fn value_to_json(value: &AMQPValue) -> Value {
@@ -37,10 +45,8 @@ pub fn value_to_json(value: &AMQPValue) -> Value {
             float(f64::from(decimal.value) / 10_f64.powi(i32::from(decimal.scale)))
         }
         AMQPValue::ShortString(text) => Value::String(text.to_string()),
-        AMQPValue::LongString(text) => Value::String(text.to_string()),
-        AMQPValue::ByteArray(bytes) => {
-            Value::String(String::from_utf8_lossy(bytes.as_slice()).into_owned())
-        }
+        AMQPValue::LongString(text) => to_text(text.as_bytes()),
+        AMQPValue::ByteArray(bytes) => to_text(bytes.as_slice()),
         AMQPValue::FieldArray(items) => items.as_slice().iter().map(value_to_json).collect(),
         AMQPValue::FieldTable(table) => to_json(table).into(),
         AMQPValue::Void => Value::Null,

@@ -111,12 +111,12 @@ pub(crate) async fn discard(body: axum::body::Body) {
 
 /// Estimates the bytes that parsing `json` would allocate besides its text; 400 if more than `max`.
 pub(super) fn measure(json: &[u8], max: usize) -> ApiResult<usize> {
-    match serde_json::from_slice(json_text(json)) {
+    match serde_json::from_str(&json_text(json)?) {
         Ok(StructureSize(bytes)) if bytes <= max => Ok(bytes),
         Ok(StructureSize(bytes)) => Err(ApiError::bad_request(format!(
             "the request body takes {bytes} bytes when parsed, at most {max} are allowed"
         ))),
-        Err(_) => Err(ApiError::bad_request("not_json")),
+        Err(error) => Err(body::not_json(error)),
     }
 }
 

@@ -241,7 +241,7 @@ pub fn write_globals(families: &mut MetricFamilies, counters: &GlobalCounters, c
         (
             "messages_routed_total",
             "Total number of messages routed to queues or streams",
-            counters.routed,
+            counters.routed_copies,
         ),
         (
             "messages_confirmed_total",

@@ -1,6 +1,8 @@
 //! Collects metric families and encodes them in the Prometheus text format.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
+use std::ops::AddAssign;
 
 use model::counters::{MESSAGE_SIZE_BOUNDS, MessageSizes};
 use model::latency::{LATENCY_BOUNDS_MICROS, LatencyHistogram};
@@ -22,9 +24,16 @@ pub struct MetricFamilies {
     families: Vec<MetricFamily>,
     text: String,
     prefix: Option<&'static str>,
+    /// Whether the labels that name users' objects are removed, and their series added up.
+    hides_names: bool,
 }
 
 impl MetricFamilies {
+    /// Families for a client that has not logged in.
+    pub fn without_names() -> Self {
+        Self { hides_names: true, ..Self::default() }
+    }
+
     /// Replaces `rabbitmq_` with `prefix` in the names of families added after this call.
     pub fn set_prefix(&mut self, prefix: &'static str) {
         self.prefix = Some(prefix);
@@ -61,7 +70,7 @@ impl MetricFamilies {
         help: &str,
         series: impl IntoIterator<Item = (Vec<(&'a str, &'a str)>, f64)>,
     ) {
-        let metrics = series.into_iter().map(|(labels, value)| {
+        let metrics = self.visible(series).into_iter().map(|(labels, value)| {
             let mut gauge = Gauge::default();
             gauge.set_value(value);
             let mut metric = Metric::from_label(label_pairs(&labels));
@@ -78,7 +87,7 @@ impl MetricFamilies {
         help: &str,
         series: impl IntoIterator<Item = (Vec<(&'a str, &'a str)>, u64)>,
     ) {
-        let metrics = series.into_iter().map(|(labels, value)| {
+        let metrics = self.visible(series).into_iter().map(|(labels, value)| {
             let mut counter = Counter::default();
             counter.set_value(to_f64(value));
             let mut metric = Metric::from_label(label_pairs(&labels));
@@ -140,6 +149,21 @@ impl MetricFamilies {
             .encode_utf8(&self.families, &mut text)
             .expect("every family has a name and at least one series");
         text + &self.text
+    }
+
+    fn visible<'a, T: AddAssign + Default>(
+        &self,
+        series: impl IntoIterator<Item = (Vec<(&'a str, &'a str)>, T)>,
+    ) -> Vec<(Vec<(&'a str, &'a str)>, T)> {
+        if !self.hides_names {
+            return series.into_iter().collect();
+        }
+        let mut sums = BTreeMap::<_, T>::new();
+        for (mut labels, value) in series {
+            labels.retain(|(label, _)| !["vhost", "queue", "exchange", "name"].contains(label));
+            *sums.entry(labels).or_default() += value;
+        }
+        sums.into_iter().collect()
     }
 
     fn push(&mut self, name: &str, help: &str, kind: MetricType, metrics: Vec<Metric>) {
@@ -220,5 +244,17 @@ mod tests {
         assert!(text.contains("_bucket{protocol=\"amqp091\",le=\"+Inf\"} 7\n"));
         assert!(text.contains("_count{protocol=\"amqp091\"} 7\n"));
         assert!(text.contains("_sum{protocol=\"amqp091\"} 900\n"));
+    }
+
+    #[test]
+    fn series_without_names_are_added_up() {
+        let mut families = MetricFamilies::without_names();
+        let series = [("a", "x", 1.0), ("b", "x", 2.0), ("b", "y", 4.0)];
+        families.gauges(
+            "m",
+            "Help",
+            series.map(|(vhost, state, it)| (vec![("vhost", vhost), ("state", state)], it)),
+        );
+        assert!(families.encode().ends_with("m{state=\"x\"} 3\nm{state=\"y\"} 4\n"));
     }
 }

@@ -71,6 +71,7 @@ pub(crate) enum ProblemKind {
     StopNotAssessed,
     StopLosesMetadataMajority,
     StopLosesQueueMajority,
+    StopEndsService,
     StopInterruptsJournal,
     StopEndsReplication,
     StopInterruptsQueue,
@@ -173,6 +174,7 @@ impl ProblemKind {
             | Self::StopNotAssessed
             | Self::StopLosesMetadataMajority
             | Self::StopLosesQueueMajority
+            | Self::StopEndsService
             | Self::StopInterruptsJournal
             | Self::StopEndsReplication
             | Self::StopInterruptsQueue
@@ -629,6 +631,13 @@ impl ProblemKind {
                 "The majority would be lost for",
                 STOP_MAJORITY_REMEDY,
                 QUORUM_STATUS,
+            ),
+            Self::StopEndsService => (
+                Critical,
+                Cluster,
+                "No node would accept clients in",
+                "Revive or start another node first.",
+                "",
             ),
             Self::StopInterruptsJournal => (
                 Critical,

@@ -1,10 +1,13 @@
 //! The consequences of stopping a node.
 
+use std::sync::Arc;
+
 use admin_api::body::journals::JournalHealth;
 use admin_api::cluster_stats::NodeNames;
 use admin_api::member_health::{ClusterHealth, MemberHealth};
 use admin_api::view::connection::ConnectionInfo;
 use journal_activation::status::NodeCopies;
+use metadata::objects::node::{Node, NodeRole};
 use metadata::objects::queue::Queue;
 use metadata::state::State;
 use model::id::{NodeId, QueueId};
@@ -32,6 +35,15 @@ pub(crate) fn evaluate(
     if health.is_critical(None, node) {
         let cause = explain_majority(None, node, names, health);
         findings.add(ProblemKind::StopLosesMetadataMajority, cause, ProblemExample::default());
+    }
+    let mut others = state.nodes().filter(|it| it.id != node && !it.lost).peekable();
+    let accepts_clients = |it: &Arc<Node>| {
+        !it.maintenance && it.role != NodeRole::Witness && health.node(it.id) != MemberHealth::Down
+    };
+    let is_drained = state.node(node).is_some_and(|it| it.maintenance);
+    if !is_drained && others.peek().is_some() && !others.any(accepts_clients) {
+        let cause = "All other nodes are drained, down or witnesses.".to_owned();
+        findings.add(ProblemKind::StopEndsService, cause, ProblemExample::default());
     }
     for queue in state.all_queues() {
         if health.is_critical(Some(queue.id), node) {

@@ -267,3 +267,34 @@ async fn login_accepts_form_data() {
     let response = api.send("POST", "login", &[], "x".repeat(20_000)).await;
     assert_eq!(response.refusal(), (400, "Exceeded HTTP request body size limit of 16384 bytes"));
 }
+
+#[tokio::test]
+async fn policymaker_cannot_set_replace_or_delete_a_policy_on_the_queues_of_others() {
+    let api = test_api();
+    let team = api.create_user("team", "policymaker", false).await;
+    let rights = json!({"configure": "^team", "write": "^team", "read": "^team"});
+    api.put("permissions/%2F/team", rights).await;
+    let policy =
+        |pattern| json!({"pattern": pattern, "definition": {"dead-letter-exchange": "team"}});
+    assert_eq!(team.put("policies/%2F/own", policy("^team-")).await.status, 201);
+    assert_eq!(team.put("policies/%2F/own", policy("^payroll$")).await.status, 401);
+    assert_eq!(team.post("dry-run/policies/%2F/own", policy(".*")).await.status, 401);
+    let foreign =
+        json!({"pattern": "^team-", "definition": {"dead-letter-exchange": "amq.fanout"}});
+    assert_eq!(team.put("policies/%2F/own", foreign).await.status, 401);
+    api.put("policies/%2F/all", policy(".*")).await;
+    assert_eq!(team.put("policies/%2F/all", policy("^team-")).await.status, 401);
+    assert_eq!(team.delete("policies/%2F/all").await.status, 401);
+    assert_eq!(team.delete("policies/%2F/own").await.status, 204);
+}
+
+#[tokio::test]
+async fn topic_permission_that_overlaps_with_that_of_a_namesake_is_refused() {
+    let api = test_api();
+    let own = json!({"exchange": "amq.topic", "write": r"^d\.{username}\.", "read": ""});
+    for (user, status) in [("john", 201), ("john.doe", 400), ("johnny", 201), ("john", 204)] {
+        api.put(&format!("users/{user}"), json!({"password": "pw", "tags": ""})).await;
+        let response = api.put(&format!("topic-permissions/%2F/{user}"), own.clone()).await;
+        assert_eq!(response.status, status, "{user}");
+    }
+}

@@ -508,6 +508,7 @@ impl AdminApi for FakeNode {
             let address = from.unwrap_or(ClientAddress::direct([127, 0, 0, 1].into()));
             let login = Login {
                 client_id: None,
+                vhost: None,
                 user,
                 secret: password.map_or(Secret::Session, Secret::Password),
                 address: address.ip,

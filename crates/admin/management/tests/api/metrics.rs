@@ -122,3 +122,20 @@ async fn detailed_endpoint_filters_by_family() {
     assert_eq!(api.scrape("/metrics/detailed?queue=(").await.status, 400);
     assert_eq!(api.scrape("/nothing").await.status, 404);
 }
+
+#[tokio::test]
+async fn names_need_a_monitoring_user_on_another_host() {
+    let api = test_api();
+    api.put("vhosts/acme", json!({})).await;
+    api.put("queues/acme/invoices", json!({})).await;
+    let monitor = api.create_user("prometheus", "monitoring", false).await;
+    assert!(monitor.scrape_remotely("/metrics/per-object").await.text.contains("invoices"));
+    let tenant = api.create_user("tenant", "management", true).await;
+    for client in [api.anonymous(), tenant, api.with_credentials("prometheus", "wrong")] {
+        for path in ["/metrics/per-object", "/metrics/detailed?family=vhost_status"] {
+            assert_eq!(client.scrape_remotely(path).await.status, 401);
+        }
+    }
+    let open = api.anonymous().scrape_remotely("/metrics").await.text;
+    assert!(open.contains("rabbitmq_queues 1") && !open.contains("vhost="), "{open}");
+}

@@ -202,3 +202,32 @@ async fn accepted_secret_keeps_sessions_but_issues_none() {
     assert!(session_user(&start("new", ""), &during).await.is_some());
     assert_eq!(session_user(&start("new", ""), &before).await, None);
 }
+
+#[tokio::test]
+async fn logout_ends_only_its_session_and_keeps_few_records() {
+    let api = test_api();
+    let next_login = async || {
+        let began = runtime::clock::system_time_ms();
+        while runtime::clock::system_time_ms() < began + 2 {
+            tokio::task::yield_now().await;
+        }
+        log_in(&api, "guest", "guest").await
+    };
+    let log_out = async |cookie: &str| {
+        let headers = [("cookie", cookie)];
+        assert_eq!(api.anonymous().fetch("DELETE", "/api/login", &headers).await.status, 204);
+    };
+    let (first, other) = (next_login().await, next_login().await);
+    log_out(&first).await;
+    assert_eq!(session_user(&api, &first).await, None);
+    assert_eq!(session_user(&api, &first.replacen('.', ".0", 1)).await, None);
+    assert!(session_user(&api, &other).await.is_some());
+    assert!(!api.get("definitions").await.text.contains("logout"));
+
+    for _ in 0..110 {
+        log_out(&next_login().await).await;
+    }
+    assert_eq!(admin_api::AdminApi::state(&*api.node).internal_parameters("").count(), 100);
+    assert_eq!(session_user(&api, &first).await, None);
+    assert!(session_user(&api, &next_login().await).await.is_some());
+}

@@ -198,9 +198,16 @@ impl TestApi {
 
     /// Sends a GET request to the metrics router.
     pub(crate) async fn scrape(&self, path: &str) -> TestResponse {
-        let request = Request::builder().uri(path).body(Body::empty()).unwrap();
+        let local = model::address::ClientAddress::direct([127, 0, 0, 1].into());
+        let request = Request::builder().uri(path).extension(local).body(Body::empty()).unwrap();
         let node = Arc::clone(&self.node);
         dispatch(metrics_router(node), request).await
+    }
+
+    /// Like [`Self::scrape`], from another host and with this client's credentials.
+    pub(crate) async fn scrape_remotely(&self, path: &str) -> TestResponse {
+        let node = Arc::clone(&self.node);
+        Self { router: metrics_router(node), ..self.clone() }.fetch("GET", path, &[]).await
     }
 }
 

@@ -21,6 +21,7 @@ pub use rustls::{CipherSuite, SupportedCipherSuite};
 use rustls::{ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion};
 
 pub use self::client::{client_config, connect};
+use crate::text::read_commented;
 
 /// Interval between the file checks of [`TlsLoader::watch`].
 const RELOAD_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -34,6 +35,8 @@ pub struct TlsSettings {
     pub key: PathBuf,
     /// The trusted CA certificates. If `None`, no client certificate is requested.
     pub authorities: Option<PathBuf>,
+    /// A CA file that only completes the chain, as `authorities` would. It may be invalid.
+    pub intermediates: Option<PathBuf>,
     /// Whether clients must present a certificate.
     pub client_auth: ClientAuth,
     /// The enabled protocol versions. Must not be empty.
@@ -205,8 +208,12 @@ impl TlsLoader {
 
 impl TlsSettings {
     fn read_mtimes(&self) -> [Option<SystemTime>; 3] {
-        [Some(&self.certificate), Some(&self.key), self.authorities.as_ref()]
-            .map(|path| fs::metadata(path?).ok()?.modified().ok())
+        [
+            Some(&self.certificate),
+            Some(&self.key),
+            self.authorities.as_ref().or(self.intermediates.as_ref()),
+        ]
+        .map(|path| fs::metadata(path?).ok()?.modified().ok())
     }
 
     fn load(&self) -> Result<TlsConfig, TlsError> {
@@ -233,7 +240,9 @@ impl TlsSettings {
             }
             .map_err(|error| TlsError::new(path, error))?;
         }
-        let key = CertifiedKey::from_der(chain.clone(), read_private_key(&self.key)?, &provider)
+        let intermediates = self.intermediates.as_deref().and_then(|it| read_certificates(it).ok());
+        let sent = complete_chain(chain.clone(), intermediates.as_ref().unwrap_or(&authorities));
+        let key = CertifiedKey::from_der(sent, read_private_key(&self.key)?, &provider)
             .map_err(|error| TlsError::new(&self.key, error))?;
         let is_usable = |suite: &SupportedCipherSuite| {
             self.versions.contains(&suite.version())
@@ -263,9 +272,29 @@ impl TlsSettings {
     }
 }
 
-fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let text = fs::read(path).map_err(|error| TlsError::new(path, error))?;
-    let certificates: Vec<_> = CertificateDer::pem_slice_iter(&text)
+/// Appends the intermediate certificates among `authorities` that `chain` lacks, as Erlang does.
+fn complete_chain(
+    mut chain: Vec<CertificateDer<'static>>,
+    authorities: &[CertificateDer<'static>],
+) -> Vec<CertificateDer<'static>> {
+    let names = |der: &CertificateDer<'_>| {
+        let certificate = webpki::EndEntityCert::try_from(der).ok()?;
+        Some((certificate.subject().to_vec(), certificate.issuer().to_vec()))
+    };
+    while let Some((_, wanted)) = chain.last().and_then(names)
+        && let Some(next) = authorities.iter().filter(|it| !chain.contains(it)).find(|it| {
+            names(it).is_some_and(|(subject, issuer)| subject == wanted && subject != issuer)
+        })
+    {
+        chain.push(next.clone());
+    }
+    chain
+}
+
+/// Reads the certificates of a PEM file, of which there must be one. Blocks.
+pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let text = read_commented(path).map_err(|error| TlsError::new(path, error))?;
+    let certificates: Vec<_> = CertificateDer::pem_slice_iter(text.as_bytes())
         .collect::<Result<_, _>>()
         .map_err(|error| TlsError::new(path, error))?;
     if certificates.is_empty() {
@@ -275,8 +304,8 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsErr
 }
 
 fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
-    let text = fs::read(path).map_err(|error| TlsError::new(path, error))?;
-    PrivateKeyDer::from_pem_slice(&text).map_err(|error| match error {
+    let text = read_commented(path).map_err(|error| TlsError::new(path, error))?;
+    PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| match error {
         pem::Error::NoItemsFound => TlsError::new(path, TlsErrorKind::NoPrivateKey),
         error => TlsError::new(path, error),
     })

@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use rustls::CertificateError;
 use rustls::pki_types::CertificateDer;
 use rustls::{CipherSuite, NamedGroup, ProtocolVersion};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
@@ -23,6 +24,8 @@ use crate::sockets::tls::TlsLoader;
 /// Time allowed for the PROXY header and the client's first byte.
 const PROXY_HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+const SUPPORTED_CERTIFICATES: &str = "a client needs a certificate of X.509 version 3, not version \
+    1, with an RSA, P-256, P-384 or Ed25519 key, not P-521";
 /// Buffer for the PROXY header. Larger reads bypass it.
 const PROXY_BUFFER_BYTES: usize = 256;
 
@@ -112,7 +115,16 @@ async fn read_proxy_header(connection: Established) -> io::Result<Established> {
 async fn accept_tls(tls: &TlsLoader, connection: Established) -> io::Result<Established> {
     let Established { stream, remote, local, is_proxied, .. } = connection;
     let acceptor = TlsAcceptor::from(Arc::clone(&tls.current().server));
-    let stream = acceptor.accept(stream).await?;
+    let stream = acceptor.accept(stream).await.map_err(|error| {
+        use rustls::Error::{InvalidCertificate, NoCertificatesPresented};
+        // A client sends no certificate if the server cannot verify its type of key.
+        match error.get_ref().and_then(|error| error.downcast_ref()) {
+            Some(InvalidCertificate(CertificateError::Other(_)) | NoCertificatesPresented) => {
+                io::Error::other(format!("{error}; {SUPPORTED_CERTIFICATES}"))
+            }
+            _ => error,
+        }
+    })?;
     let (_, session) = stream.get_ref();
     let tls = Some(TlsSession {
         version: session.protocol_version(),

@@ -189,8 +189,9 @@ fn indirect_routes_obey_topic_permissions() {
             let declare = DeclareQueue { arguments, ..queue("q") };
             state.check_declare_queue(&declare, Some(&access)).map(drop)
         };
-        let in_policy =
-            |definition| access.check_policy(&state, &policy("p", "", 0, definition).definition);
+        let in_policy = |definition| {
+            access.check_policy_targets(&state, &policy("p", "", 0, definition).definition)
+        };
         let arguments = table([("alternate-exchange", text("events"))]);
         let alternate = DeclareExchange { arguments, ..exchange("x", "direct") };
         for (index, result) in [
@@ -218,5 +219,108 @@ fn indirect_routes_obey_topic_permissions() {
         let by_administrator = to_exchange("own", "", "events");
         state.apply(Command::Bind(by_administrator.clone())).unwrap();
         assert!(state.check_bind(&by_administrator, None, Some(&access)).is_ok(), "it exists");
+    }
+}
+
+fn with_own_topics(expression: &str, users: &[&str]) -> State {
+    let mut state = state();
+    for user in users {
+        state.add_user(user, ".*", ".*", ".*");
+        state.apply(Command::PutTopicPermission(own_topics(expression, user))).unwrap();
+    }
+    state
+}
+
+fn own_topics(expression: &str, user: &str) -> TopicPermission {
+    let (write, read) = (expression.to_owned(), expression.to_owned());
+    TopicPermission {
+        vhost: "/".into(),
+        user: user.into(),
+        exchange: "amq.topic".into(),
+        write,
+        read,
+    }
+}
+
+#[test]
+fn keys_that_reach_a_longer_name_belong_to_that_user() {
+    let state = with_own_topics(r"^d\.{username}", &["john", "john.doe", "john2"]);
+    let john = state.access("john", "/").unwrap();
+    for (right, key, is_allowed) in [
+        (Right::Read, "d.john.#", false),
+        (Right::Read, "d.john.*.x", false),
+        (Right::Read, "d.john.doe.x", false),
+        (Right::Read, "d.john2.#", false),
+        (Right::Write, "d.john.doe.x", false),
+        (Right::Write, "d.john.*", true),
+        (Right::Read, "d.john.temperature.#", true),
+        (Right::Read, "d.john.doer", true),
+        (Right::Read, "d.john", true),
+    ] {
+        assert_eq!(john.check_topic(right, "amq.topic", key).is_ok(), is_allowed, "{key}");
+    }
+    let doe = state.access("john.doe", "/").unwrap();
+    assert!(doe.check_topic(Right::Read, "amq.topic", "d.john.doe.#").is_ok());
+    let client = john.for_client(Some("id".into()));
+    assert!(client.check_topic(Right::Read, "amq.topic", "d.john.#").is_err());
+
+    let state = with_own_topics(r"^(d\.{username}|inbox\.)", &["ann", "anna"]);
+    assert!(
+        state
+            .access("ann", "/")
+            .unwrap()
+            .check_topic(Right::Write, "amq.topic", "inbox.anna")
+            .is_ok()
+    );
+}
+
+#[test]
+fn new_permission_must_not_overlap_with_a_shorter_or_longer_name() {
+    for (expression, existing, new, is_allowed) in [
+        (r"^d\.{username}\.", "john", "john.doe", false),
+        (r"^d\.{username}\.", "john.doe", "john", false),
+        (r"^d\.{username}(\..*)?$", "john", "john.doe", false),
+        ("^{username}-", "a", "a-b", false),
+        (r"^d\.{username}\.", "sensor1", "sensor10", true),
+        (r"^d\.{username}\.", "a.b", "a.c", true),
+        (r"^d\.{username}$", "john", "john.doe", true),
+        (r"^shared\.", "john", "john.doe", true),
+    ] {
+        let state = with_own_topics(expression, &[existing]);
+        let result = state.check_namesakes(&own_topics(expression, new));
+        assert_eq!(result.is_ok(), is_allowed, "{expression} {new}");
+    }
+}
+
+#[test]
+fn policy_must_not_match_present_or_future_objects_of_others() {
+    let mut state = state();
+    state.add_user("team", "^team-", "", "^team-(?!secret)");
+    state.add_user("word", r"^app\.[^.]+$", "", r"^app\.[^.]+$");
+    state.add_user("all", ".*", ".*", ".*");
+    state.apply(Command::DeclareQueue(queue("team-secret"))).unwrap();
+    let (limit, redirect) = (json!({"max-length": 1}), json!({"dead-letter-exchange": "x"}));
+    for (user, pattern, definition, has_mqtt, is_allowed) in [
+        ("team", "^team-a", &redirect, true, true),
+        ("team", r"^team-(a|b)\..*$", &limit, false, true),
+        ("team", "^team-", &limit, false, false),
+        ("team", "team-a", &limit, false, false),
+        ("team", "^team-a|^payroll$", &limit, false, false),
+        ("team", "^(?=x)team-a|payroll", &limit, false, false),
+        ("team", "(?i)^team-a", &limit, false, false),
+        ("team", "^team-a.*", &limit, false, true),
+        ("word", r"^app\.", &limit, false, false),
+        ("word", r"^app\.[^.]+$", &limit, false, true),
+        ("all", r"^amq\.gen-", &redirect, false, false),
+        ("all", ".*", &redirect, false, true),
+        ("all", ".*", &limit, true, true),
+        ("all", "^orders", &redirect, true, true),
+        ("all", ".*", &redirect, true, false),
+        ("all", "^mqtt-subscription-victimqos1$", &redirect, true, false),
+    ] {
+        let (access, policy) =
+            (state.access(user, "/").unwrap(), policy("p", pattern, 0, definition.clone()));
+        let result = access.check_policy_scope(&state, &policy, has_mqtt);
+        assert_eq!(result.is_ok(), is_allowed, "{user} {pattern}");
     }
 }

@@ -6,6 +6,7 @@ use crate::access::Right;
 use crate::objects::permission::TopicPermission;
 use crate::pattern::{Matcher, escape};
 
+const USERNAME: &str = "{username}";
 const CLIENT_ID: &str = "{client_id}";
 
 /// A topic permission with its expressions compiled.
@@ -34,7 +35,7 @@ impl CompiledTopicPermission {
         let expand = |expression: &str, is_read: bool, dot: &str| {
             let mut expanded = expression.to_owned();
             let values = [Some(&*permission.user), Some(&*permission.vhost), client_id];
-            for (name, value) in ["{username}", "{vhost}", CLIENT_ID].into_iter().zip(values) {
+            for (name, value) in [USERNAME, "{vhost}", CLIENT_ID].into_iter().zip(values) {
                 let Some(value) = value.filter(|_| expanded.contains(name)) else { continue };
                 if is_read && has_wildcard(value) {
                     return None;
@@ -59,6 +60,10 @@ impl CompiledTopicPermission {
 
     pub(crate) fn depends_on_client(&self) -> bool {
         self.permission.write.contains(CLIENT_ID) || self.permission.read.contains(CLIENT_ID)
+    }
+
+    pub(crate) fn depends_on_user(&self) -> bool {
+        self.permission.write.contains(USERNAME) || self.permission.read.contains(USERNAME)
     }
 
     pub(crate) fn allows_all_writes(&self) -> bool {

@@ -7,6 +7,10 @@ use crate::objects::Name;
 /// The global parameter that exists while a restore is unfinished. Its value identifies the run.
 pub const RESTORE_PARAMETER: &str = "restore_in_progress";
 
+/// The prefix of the global parameters in which nodes keep their own records. They describe this
+/// cluster only, so listings, exports and restores omit them.
+pub const INTERNAL_PREFIX: &str = "leveret_internal.";
+
 /// A runtime parameter scoped to a component and a vhost.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Parameter {

@@ -44,7 +44,7 @@ pub struct Step {
     pub bindings: Vec<(Arc<Binding>, usize)>,
     /// The queue in which a delayed exchange holds the message, instead of routing it.
     pub delay_queue: Option<Arc<Queue>>,
-    /// The alternate exchange, if the message was forwarded to it.
+    /// The alternate exchange, if no binding has matched. It need not exist.
     pub alternate: Option<Name>,
 }
 

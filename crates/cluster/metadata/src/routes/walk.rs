@@ -61,11 +61,10 @@ pub(super) fn walk(
         }
         let queues = &sink.out.targets()[queues_before..];
         let exchanges = &sink.pending_exchanges[exchanges_before..];
-        let alternate = exchange.alternate.as_deref().filter(|name| {
-            queues.is_empty() && exchanges.is_empty() && vhost.exchanges.contains_key(*name)
-        });
+        let is_unmatched = queues.is_empty() && exchanges.is_empty();
+        let alternate = exchange.alternate.as_deref().filter(|_| is_unmatched);
         on_visit(Visit { exchange, queues, exchanges, alternate });
-        if let Some(alternate) = alternate {
+        if let Some(alternate) = alternate.filter(|name| vhost.exchanges.contains_key(*name)) {
             sink.pending_exchanges.push(alternate);
         }
         let next = std::iter::from_fn(|| sink.pending_exchanges.pop())

@@ -62,7 +62,7 @@ pub(super) fn share_name(node: &Node, query: &StatsQuery) -> String {
 }
 
 /// Collects the local statistics selected by `query`.
-pub(super) async fn node_report(node: &Node, query: &StatsQuery) -> NodeReport {
+pub(crate) async fn node_report(node: &Node, query: &StatsQuery) -> NodeReport {
     collect_views(node, query).await.into_report(node, query)
 }
 

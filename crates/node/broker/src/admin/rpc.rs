@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use admin_api::body::cluster::DrainReport;
 use admin_api::request::{
     AdminRequest, Answer, MemberStatus, Nodes, NodesExt as _, Report, Request as _, Snapshot,
     TransferLeadership,
@@ -32,7 +33,7 @@ use crate::admin::{
     browse, delayed, groups, journals, member_health, reconciliation, report, retained,
 };
 use crate::node::Node;
-use crate::{maintenance, reload};
+use crate::{maintenance, reload, reset};
 
 /// Smaller responses do not wait for room in the send queue.
 const UNRESERVED_REPORT_BYTES: usize = 64 << 10;
@@ -311,9 +312,17 @@ fn handle_request(node: &Node, request: AdminRequest) -> BoxFuture<'_, Bytes> {
             AdminRequest::SyncMetadata(it) => {
                 it.reply(node.metadata_store.submit(Command::barrier()).await.map(drop))
             }
+            // `stop_app` must work before a join is corrected.
+            AdminRequest::Drain(it) if reset::is_joining(node) => {
+                it.reply(Ok(DrainReport::default()))
+            }
             AdminRequest::Drain(it) => it.reply(maintenance::drain(node).await),
             AdminRequest::Evacuate(it) => it.reply(crate::evacuation::request(node)),
             AdminRequest::Revive(it) => it.reply(maintenance::revive(node).await),
+            AdminRequest::Reset(it) => {
+                it.reply(Box::pin(reset::request(node, it.seed.as_deref(), it.force)).await)
+            }
+            AdminRequest::StartApp(it) => it.reply(reset::start_app(node).await),
             AdminRequest::RecentWarnings(it) => {
                 it.reply(Ok(crate::logging::recent::list(&node.gateway.config.node_name)))
             }

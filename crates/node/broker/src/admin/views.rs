@@ -315,7 +315,6 @@ pub(super) fn counters(node: &Node) -> GlobalCounters {
         clients: node.totals.traffic.node_totals(),
         queues: queue_counters(&counters),
         received_confirm: counters.published_confirm,
-        routed: counters.routed,
         routed_copies: counters.routed_copies,
         discards: node.totals.discards.get(),
         churn: ChurnCounters {

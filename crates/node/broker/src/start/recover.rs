@@ -75,6 +75,19 @@ pub(crate) fn recover(
     confirmed: Option<&str>,
     print: &mut dyn FnMut(&str),
 ) -> Result<RecoverOutcome, StartError> {
+    match runtime::disk::preview::run(|| plan_and_execute(config.clone(), None, print))? {
+        RecoverOutcome::NotConfirmed(cluster) if confirmed == Some(&cluster) => {
+            plan_and_execute(config, confirmed, &mut |_| ())
+        }
+        outcome => Ok(outcome),
+    }
+}
+
+fn plan_and_execute(
+    config: Config,
+    confirmed: Option<&str>,
+    print: &mut dyn FnMut(&str),
+) -> Result<RecoverOutcome, StartError> {
     let directory = config.data_dir.clone();
     if identity::read(&directory)?.is_none() {
         return Err(StartError(format!("{} is not a Leveret data directory", directory.display())));
@@ -178,7 +191,7 @@ pub(crate) fn recover(
 }
 
 /// Opens the storage. If the node is waiting for a resync, first repairs its metadata log from the
-/// store. This needs no confirmation, because a resync discards that log.
+/// store.
 fn open_and_repair(
     config: Config,
     print: &mut dyn FnMut(&str),
@@ -206,7 +219,7 @@ fn open_and_repair(
     drop(opened);
     journal.submit(ops);
     close_journal(journal)?;
-    print("Repaired the metadata log from the metadata store.");
+    print("The metadata log is repaired from the metadata store.");
     OpenedStorage::open_offline(config)
 }
 

@@ -11,6 +11,7 @@ use std::path::Path;
 use cluster::identity;
 use config::{Config, sources};
 use journal_pair::abandoned;
+use runtime::disk::preview;
 
 use crate::start::recover::{OfflineMetadata, close_journal};
 use crate::start::{OpenedStorage, StartError};
@@ -41,34 +42,8 @@ pub(crate) fn reincarnate(
     let Some(previous) = identity::read(directory)? else {
         return Err(StartError(format!("{dir_name} is not a Leveret data directory")));
     };
-    let opened = OpenedStorage::open_offline(config_for(directory)?)?;
-    if opened.cluster_id.is_none() || (previous.sole_member && !previous.superseded && !force) {
-        close_journal(opened.journal)?;
-        print(&format!(
-            "{dir_name} belongs to a single node, which needs no new identity and can be \
-             started as it is. If it is a copy from before other nodes joined, and that cluster is \
-             still running, repeat with --force, which deletes its data."
-        ));
-        return Ok(ReincarnateOutcome::SingleNode);
-    }
-    print(
-        "This deletes the node's messages and its copy of the metadata (vhosts, users, policies, \
-         exchanges, queues).",
-    );
-    print(
-        "Use this command only while a majority of the cluster runs on current data. Do not use it \
-         after restoring all nodes from one backup: it would empty the cluster.",
-    );
-    let may_have_messages = match OfflineMetadata::read(opened) {
-        Ok(offline) => report_losses(offline, print)?,
-        Err(error) => {
-            print(&format!("The contents of {dir_name} cannot be listed: {error}"));
-            true
-        }
-    };
-    if may_have_messages && !force {
-        print("Nothing was deleted; repeat with --force to proceed.");
-        return Ok(ReincarnateOutcome::ForceRequired);
+    if let Some(outcome) = preview::run(|| check(directory, &previous, force, print))? {
+        return Ok(outcome);
     }
     // Copies of named journals may be stale without their activation sequence showing it.
     let io_error = |error: io::Error| StartError(format!("{dir_name}: {error}"));
@@ -90,6 +65,46 @@ pub(crate) fn reincarnate(
     let previous = previous.local.node;
     print(&format!("{dir_name} was node {previous} and is now the empty node {node}."));
     Ok(ReincarnateOutcome::Reincarnated)
+}
+
+/// Prints what would be lost, and returns the outcome if nothing is to be deleted.
+fn check(
+    directory: &Path,
+    previous: &identity::NodeIdentity,
+    force: bool,
+    print: &mut dyn FnMut(&str),
+) -> Result<Option<ReincarnateOutcome>, StartError> {
+    let dir_name = directory.display();
+    let opened = OpenedStorage::open_offline(config_for(directory)?)?;
+    if opened.cluster_id.is_none() || (previous.sole_member && !previous.superseded && !force) {
+        close_journal(opened.journal)?;
+        print(&format!(
+            "{dir_name} belongs to a single node, which needs no new identity and can be \
+             started as it is. If it is a copy from before other nodes joined, and that cluster is \
+             still running, repeat with --force, which deletes its data."
+        ));
+        return Ok(Some(ReincarnateOutcome::SingleNode));
+    }
+    print(
+        "This deletes the node's messages and its copy of the metadata (vhosts, users, policies, \
+         exchanges, queues).",
+    );
+    print(
+        "Use this command only while a majority of the cluster runs on current data. Do not use it \
+         after restoring all nodes from one backup: it would empty the cluster.",
+    );
+    let may_have_messages = match OfflineMetadata::read(opened) {
+        Ok(offline) => report_losses(offline, print)?,
+        Err(error) => {
+            print(&format!("The contents of {dir_name} cannot be listed: {error}"));
+            true
+        }
+    };
+    if may_have_messages && !force {
+        print("Nothing was deleted; repeat with --force to proceed.");
+        return Ok(Some(ReincarnateOutcome::ForceRequired));
+    }
+    Ok(None)
 }
 
 fn config_for(directory: &Path) -> Result<Config, StartError> {

@@ -112,7 +112,7 @@ impl Fixture {
             password: b"guest".to_vec(),
         };
         let client_properties = FieldTable::default();
-        client.call(Request::Authenticate { mechanism, client_properties }).await;
+        client.call(Request::Authenticate { mechanism, client_properties, vhost: None }).await;
         client.call(Request::Open { vhost: "/".into() }).await;
         client.call(Request::ChannelOpen { channel: 1 }).await;
         client

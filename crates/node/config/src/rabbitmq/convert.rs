@@ -249,12 +249,11 @@ pub(super) fn interception(input: &Input<'_>) -> Converted {
     }
 }
 
-/// Parses a size. Units without a `B` are powers of 1024, as are those with an `i`.
+/// Parses a size. Units with an `i` are powers of 1024, and the others powers of 1000.
 fn parse_size(text: &str) -> Converted<u64> {
     let number = text.trim_end_matches(char::is_alphabetic);
     let unit = text.strip_prefix(number).unwrap_or_default().to_ascii_lowercase();
-    let is_decimal = unit.ends_with('b') && !unit.ends_with("ib");
-    let base: u64 = if is_decimal { 1000 } else { 1024 };
+    let base: u64 = if unit.contains('i') { 1024 } else { 1000 };
     let exponent = match unit.trim_end_matches('b').trim_end_matches('i') {
         "" => Some(0),
         "k" => Some(1),
@@ -286,8 +285,12 @@ pub(super) fn vhost_default(kind: Kind, value: &str) -> RawValue {
     let converted = match kind {
         Kind::Count { unlimited: true, .. } if value == "-1" => Some("unlimited".into()),
         // Unlike in the thresholds of alarms, `MB` is a power of 1024 here.
-        Kind::Size { .. } => parse_size(value.trim_end_matches(['B', 'b'])).ok().map(to_size),
-        Kind::Duration { .. } => parse_duration(value).map(RawValue::Integer),
+        Kind::Size { .. } => {
+            parse_size(&format!("{}i", value.trim_end_matches(['B', 'b', 'i']))).ok().map(to_size)
+        }
+        Kind::Duration { .. } => {
+            value.parse().ok().or_else(|| parse_duration(value)).map(|ms| format!("{ms}ms").into())
+        }
         _ => None,
     };
     converted.unwrap_or_else(|| value.into())
@@ -332,6 +335,8 @@ pub(super) fn memory_limit(input: &Input<'_>) -> Converted {
     let fraction = relative.unwrap_or(0.6);
     if let Some(bytes) = absolute {
         Ok(to_size(bytes))
+    } else if fraction > 1.0 {
+        Err(format!("{fraction} is not a fraction from 0 to 1, such as 0.6"))
     } else if fraction == 0.0 || input.get("total_memory_available_override_value").is_some() {
         scale_memory(input, fraction).map(to_size)
     } else {

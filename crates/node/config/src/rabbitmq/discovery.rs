@@ -22,7 +22,7 @@ pub(super) fn translate(input: &Input<'_>) -> Converted<Entries> {
 }
 
 /// Returns the host of `RABBITMQ_NODENAME`.
-fn node_host<'a>(input: &Input<'a>) -> Option<&'a str> {
+pub(super) fn node_host<'a>(input: &Input<'a>) -> Option<&'a str> {
     Some(input.host.variable("RABBITMQ_NODENAME")?.split_once('@')?.1)
 }
 

@@ -111,7 +111,7 @@ impl Host {
     /// Adds the variables that a `rabbitmq-env.conf` assigns, unless they are already set.
     pub(crate) fn add_environment_file(&mut self, path: &Path, text: &str) -> Translation {
         let (path, mut result) = (Arc::new(path.to_owned()), Translation::default());
-        let mut shell = Shell { rest: text.trim_start_matches('\u{feff}'), host: self.clone() };
+        let mut shell = Shell { rest: text, host: self.clone() };
         shell.host.variables.entry("HOSTNAME".to_owned()).or_insert_with(|| self.name.clone());
         // Names with the prefix sort first, because they take precedence.
         let mut assigned = BTreeMap::new();

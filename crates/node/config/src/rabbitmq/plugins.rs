@@ -1,12 +1,18 @@
 //! RabbitMQ's list of enabled plugins, which decides whether MQTT and STOMP are served.
 
 use super::convert::join_address;
-use super::{Origin, RawValue, Translation};
+use super::{Origin, Outcome, RawValue, Translation};
 
 /// The protocol plugins, without the prefix `rabbitmq_`, and their default ports. Each name is also
 /// the prefix of the plugin's keys and the name of Leveret's listener.
 const PROTOCOLS: &[(&str, &str)] =
     &[("mqtt", "1883"), ("web_mqtt", "15675"), ("stomp", "61613"), ("web_stomp", "15674")];
+
+/// The other plugins whose features are built in.
+const BUILT_IN: &str = "auth_backend_cache auth_backend_http auth_backend_oauth2 \
+    auth_mechanism_ssl consistent_hash_exchange delayed_message_exchange management \
+    management_agent peer_discovery_common peer_discovery_k8s prometheus random_exchange shovel \
+    shovel_management shovel_prometheus web_dispatch";
 
 /// The contents of `enabled_plugins` or `RABBITMQ_ENABLED_PLUGINS`.
 #[derive(Debug, Clone)]
@@ -36,6 +42,17 @@ impl EnabledPlugins {
     pub(super) fn disables(&self, key: &str) -> bool {
         let prefix = key.split('.').next();
         PROTOCOLS.iter().any(|(name, _)| prefix == Some(name) && !self.enables(name))
+    }
+
+    /// Warns of each name that is misspelt, or whose features are missing.
+    pub(super) fn report_unknown(&self, translation: &mut Translation) {
+        let known = BUILT_IN.split(' ').chain(PROTOCOLS.iter().map(|(name, _)| *name));
+        for name in self.names.iter().filter(|name| !["", "ALL"].contains(&name.as_str())) {
+            if !known.clone().any(|known| name.trim_start_matches("rabbitmq_") == known) {
+                let advice = "Leveret does not provide this plugin; check its spelling";
+                translation.add_notice(name, &self.origin, Outcome::Unsupported(advice));
+            }
+        }
     }
 
     /// Opens the default port of each enabled plugin. Entries that are added later override it.

@@ -42,7 +42,6 @@ impl Term {
 /// # Errors
 /// Returns the line at which the text stops being a term.
 pub(super) fn parse(text: &str) -> Result<Term, usize> {
-    let text = text.trim_start_matches('\u{feff}');
     let mut tokens =
         erl_tokenize::scan_tokens(text).map_err(|error| error.position.line().get())?;
     tokens.retain(|token| token.kind().is_lexical());
@@ -173,7 +172,7 @@ mod tests {
             ("rabbit@mq1", "rabbit@mq1"),
             ("16#ff", "255"),
             ("1_000", "1000"),
-            ("\u{feff}-1", "-1"),
+            ("-1", "-1"),
             ("0.4", "0.4"),
         ] {
             assert_eq!(parse(source), Ok(Term::Text(expected.to_owned())), "{source}");

@@ -51,7 +51,7 @@ fn comments_quotes_and_variables_follow_rabbitmq() {
     assert_sets("default_pass = a b # note", &[("default_pass", "\"a b\"")]);
     assert_sets("default_pass = 'a#b' # note", &[("default_pass", "\"a#b\"")]);
     assert_eq!(load("default_pass = \"a\"").unwrap().0.first_boot.password, "\"a\"");
-    assert_sets("\u{feff}# note\r\n\r\n heartbeat=$(PORT)\r\n", &[("heartbeat", "\"5999s\"")]);
+    assert_sets("# note\n\n heartbeat=$(PORT)\n", &[("heartbeat", "\"5999s\"")]);
     assert_refused("heartbeat = $(UNSET)", "rabbitmq.conf:1: heartbeat: the environment variable");
     assert_refused("\n[{rabbit, [{a, b}]}].", "rabbitmq.conf:2: expected KEY = VALUE");
     assert_refused("default_pass = encrypted:abc", "encrypted values are not supported");
@@ -156,7 +156,7 @@ fn thresholds_use_the_units_of_rabbitmq() {
         ("vm_memory_high_watermark.relative = 0.57", "memory.limit", "57%"),
         ("vm_memory_high_watermark.relative = 0", "memory.limit", "0B"),
         ("vm_memory_high_watermark.absolute = 2Gi", "memory.limit", "2GiB"),
-        ("vm_memory_high_watermark.absolute = 512M", "memory.limit", "512MiB"),
+        ("vm_memory_high_watermark.absolute = 512M", "memory.limit", "512MB"),
         ("total_memory_available_override_value = 10GB", "memory.limit", "6GB"),
         ("disk_free_limit.relative = 1.5", "disk.free_limit", "12GiB"),
         (
@@ -396,7 +396,7 @@ fn erlang_settings_equal_their_keys() {
             "default_pass = [a]",
         ),
         ("{vm_memory_high_watermark, 0.4}", "memory.limit = 40%"),
-        (r#"{vm_memory_high_watermark, {absolute, "1024M"}}"#, "memory.limit = 1GiB"),
+        (r#"{vm_memory_high_watermark, {absolute, "1024MiB"}}"#, "memory.limit = 1GiB"),
         ("{disk_free_limit, {mem_relative, 1.0}}", "disk.free_limit = 8GiB"),
         ("{log, [{console, [{enabled, true}, {level, warning}]}]}", "log.level = warn"),
         ("{auth_mechanisms, ['EXTERNAL', 'PLAIN']}", "auth.mechanisms = EXTERNAL,PLAIN"),
@@ -622,4 +622,54 @@ proptest! {
     ) {
         drop(load(&format!("{name} = {value}")));
     }
+}
+
+#[test]
+fn secret_that_a_comment_would_cut_is_refused_and_another_value_is_reported() {
+    for line in ["default_pass = Xk#93", "default_pass = Xk #93", "cluster.secret = Xk# 93"] {
+        assert_refused(line, "ends at #");
+    }
+    assert_sets("default_vhost = a#b", &[("default_vhost", "\"a\"")]);
+    assert!(translate("default_vhost = a#b").notices[0].to_string().contains("ends at #"));
+}
+
+#[test]
+fn values_can_span_lines_and_refer_to_other_keys() {
+    let text = "default_pass = '''\na'#\nb\n''' # note\ndefault_vhost = $(default_user)-$(PORT)\n\
+                default_user = 'x y'\nbroken";
+    assert_refused(text, "rabbitmq.conf:7: expected KEY");
+    let (config, _) = load(text.trim_end_matches("broken")).unwrap();
+    assert_eq!((&*config.first_boot.password, &*config.first_boot.vhost), ("a'#\nb", "x y-5999"));
+    assert_refused("default_user = $(default_vhost)\ndefault_vhost = $(default_user)", "itself");
+}
+
+#[test]
+fn numbers_and_keywords_keep_the_meaning_of_rabbitmq() {
+    assert_sets(
+        "consumer_timeout = 1800\nhandshake_timeout = 500\nmax_message_size = 16\n\
+         vm_memory_high_watermark.absolute = 4G\ndisk_free_limit.absolute = 1Gi\n\
+         loopback_users.guest = FALSE\ndefault_pass = FALSE\ndefault_queue_type = Quorum",
+        &[
+            ("consumer_timeout", "\"1800ms\""),
+            ("handshake_timeout", "\"500ms\""),
+            ("limits.message_size", "\"16B\""),
+            ("memory.limit", "\"4GB\""),
+            ("disk.free_limit", "\"1GiB\""),
+            ("loopback_users", "[]"),
+            ("default_pass", "\"FALSE\""),
+            ("default_queue_type", "\"quorum\""),
+        ],
+    );
+    assert_refused("memory.limit = 60", "needs a unit; write \"60B\" or \"60MB\"");
+}
+
+#[test]
+fn node_with_only_a_cookie_is_joinable_unless_a_cluster_is_configured() {
+    let mut host = host();
+    assert_eq!(joinable_node(&host, &[]), []);
+    host.variables.insert("RABBITMQ_DIST_PORT".into(), "25672".into());
+    let config = Config::from_entries(joinable_node(&host, &[]), Vec::new()).unwrap().0;
+    assert_eq!((&*config.node.name, config.starts_alone()), ("mq2", true));
+    assert_eq!(config.cluster.advertised.unwrap().to_string(), "mq2:25672");
+    assert_eq!(joinable_node(&host, &translate("node.name = a").entries), []);
 }

@@ -147,7 +147,11 @@ impl Session {
             return Ok(());
         };
         let client_properties = start_ok.client_properties;
-        self.core.requests.push(Request::Authenticate { mechanism, client_properties });
+        self.core.requests.push(Request::Authenticate {
+            mechanism,
+            client_properties,
+            vhost: None,
+        });
         self.pending = Some(PendingRequest::Authenticate);
         Ok(())
     }

@@ -103,6 +103,7 @@ fn certificates(path: &Path) -> Vec<CertificateDer<'static>> {
 fn settings(certificate: PathBuf, key: PathBuf) -> TlsSettings {
     let versions = rustls::DEFAULT_VERSIONS.to_vec();
     TlsSettings {
+        intermediates: None,
         certificate,
         key,
         authorities: None,

@@ -88,6 +88,7 @@ impl Session {
             Action::call(Request::Authenticate {
                 mechanism,
                 client_properties: self.client_properties(),
+                vhost: Some(self.core.vhost.clone()),
             }),
             Action::call(Request::Open { vhost: self.core.vhost.clone() }),
             Action::call(Request::ChannelOpen { channel: CHANNEL }),

@@ -40,7 +40,7 @@ mod retry;
 pub mod waiter;
 mod window;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -84,6 +84,10 @@ const RESEND_TIMEOUT: Millis = Millis(5000);
 const LEADER_HINT_DELAY: Millis = Millis(1000);
 /// How often the publishes without a timeout are checked for publishers that have left.
 const ABANDONED_CHECK_INTERVAL: Millis = Millis(1000);
+/// An answered command stays until all earlier ones are durable. Behind this many commands, the
+/// reply to a poll is delayed, so that a stalled disk cannot make them pile up at full speed.
+const MAX_UNACKNOWLEDGED: usize = 8192;
+const SLOW_POLL_DELAY: Millis = Millis(1000);
 
 /// The leader of a queue, as known to this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -181,6 +185,8 @@ pub struct QueueClient {
     resend_buffer: ResendBuffer<PendingCommand>,
     /// Requests that were applied but have no reply yet, by command number.
     awaiting_reply: BTreeMap<u64, Request>,
+    /// The replies that [`MAX_UNACKNOWLEDGED`] delays, each with the time when it is due.
+    slow_polls: VecDeque<(Timestamp, ReplyTo, Reply)>,
     /// The unanswered queries, by number.
     queries: BTreeMap<u64, PendingCommand>,
     last_query: u64,
@@ -225,6 +231,7 @@ impl QueueClient {
             last_progress: Timestamp(0),
             resend_buffer: ResendBuffer::default(),
             awaiting_reply: BTreeMap::new(),
+            slow_polls: VecDeque::new(),
             queries: BTreeMap::new(),
             last_query: command::FIRST_QUERY,
             consumers: BTreeMap::new(),
@@ -322,6 +329,12 @@ impl QueueClient {
             Waiter::Publisher(publish) => publish.connection.as_ref(),
             _ => None,
         })
+    }
+
+    /// The size of each pending publish and when it was submitted, oldest first.
+    pub(super) fn waiting_publishes(&self) -> impl Iterator<Item = (usize, Timestamp)> {
+        let pending = self.resend_buffer.pending().chain(&self.parked);
+        pending.filter(|it| it.is_publish()).map(|it| (it.command.size_hint(), it.submitted_at))
     }
 
     /// Takes the client publishes that the queue has refused since the last call.
@@ -476,7 +489,7 @@ impl QueueClient {
     /// When [`Self::tick`] must be called next.
     pub fn deadline(&self) -> Option<Timestamp> {
         let deadlines = [self.resend_deadline(), self.deferral_deadline(), self.query_deadline()];
-        deadlines.into_iter().flatten().min()
+        deadlines.into_iter().flatten().chain(self.slow_polls.front().map(|poll| poll.0)).min()
     }
 
     fn resend_deadline(&self) -> Option<Timestamp> {
@@ -493,6 +506,9 @@ impl QueueClient {
     /// Submits the deferred requests that are due. Recovers from lost messages after the deadline,
     /// by resending or by using the leader hint.
     pub fn tick(&mut self, now: Timestamp) {
+        while let Some((_, reply_to, reply)) = self.slow_polls.pop_front_if(|poll| poll.0 <= now) {
+            reply_to.send(reply);
+        }
         if self.query_deadline().is_some_and(|deadline| deadline <= now) {
             self.submit_queries(now);
         }
@@ -674,9 +690,14 @@ impl QueueClient {
         match event {
             QueueEvent::Refused { .. } => {}
             QueueEvent::Reply { number, reply } => {
-                let request =
-                    self.awaiting_reply.remove(&number).or_else(|| self.take_early_request(number));
-                if let Some(request) = request {
+                if let Some(request) = self.awaiting_reply.remove(&number) {
+                    return self.on_reply(now, outboxes, request, reply);
+                }
+                let Some(request) = self.take_early_request(number) else { return };
+                let is_poll = matches!(reply, Reply::Empty | Reply::Counted(_));
+                if is_poll && self.resend_buffer.len() > MAX_UNACKNOWLEDGED {
+                    self.slow_polls.push_back((now + SLOW_POLL_DELAY, request.reply_to, reply));
+                } else {
                     self.on_reply(now, outboxes, request, reply);
                 }
             }
@@ -1016,6 +1037,7 @@ impl QueueClient {
                 waiter => self.fail(outboxes, pending.command, waiter),
             }
         }
+        self.slow_polls.drain(..).for_each(|(_, reply_to, reply)| reply_to.send(reply));
         let awaiting = std::mem::take(&mut self.awaiting_reply).into_values();
         for request in awaiting.chain(self.failover.take_deferred()) {
             self.complete(outboxes, request, Reply::NoQueue);

@@ -13,6 +13,7 @@ use crate::rpc::client::failover::Failover;
 use crate::rpc::client::{Leader, QueueClient, Waiter};
 use crate::rpc::command::QueueCommand;
 use crate::rpc::reply_to::ReplyTo;
+use crate::rpc::stall::{self, Stall};
 use crate::rpc::transport::QueueTransport;
 use crate::spec::QueueSpec;
 use crate::view::QueueView;
@@ -59,6 +60,7 @@ pub struct QueueProxy {
     /// Present if the queue was unavailable at the end of the last batch. Its publishers hold weak
     /// references.
     pub(super) outage: Option<Arc<FlowCause>>,
+    stall: Option<Stall>,
     cut_off_since: Option<Timestamp>,
     /// When [`Self::cancel_if_cut_off`] last found the node's metadata current.
     current_at: Timestamp,
@@ -80,6 +82,7 @@ impl QueueProxy {
             dirty: false,
             deadline: None,
             outage: None,
+            stall: None,
             cut_off_since: None,
             current_at: now,
             watched_until: now,
@@ -96,8 +99,9 @@ impl QueueProxy {
 
     /// Keeps the publishes that wait for an unavailable queue from reducing the windows of other
     /// connections. Call at the end of each batch.
-    pub(super) fn check_available(&mut self, now: Timestamp) {
-        if self.client.is_available(now) {
+    pub(super) fn check_available(&mut self, cx: &ShardContext) {
+        stall::update(&mut self.stall, cx, self.spec.id, &self.client);
+        if self.client.is_available(cx.now) {
             self.outage = None;
         } else if self.outage.is_none() {
             let outage = Arc::new(FlowReason::QueueUnavailable.of_queue(&self.spec.name));

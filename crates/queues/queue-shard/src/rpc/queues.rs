@@ -173,7 +173,7 @@ impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
         if let Some(queue) = self.queues.get_mut(&id) {
             queue.proxy().dirty = false;
             let deadline = queue.flush(cx);
-            queue.proxy().check_available(cx.now);
+            queue.proxy().check_available(cx);
             cx.set_deadline(id, &mut queue.proxy().deadline, deadline);
         }
         // Publishes are confirmed by the leader's response, not by the shard's journal write.

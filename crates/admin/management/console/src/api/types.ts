@@ -1344,6 +1344,11 @@ export interface ReplicaOverview {
   to_reconcile_count: number;
 }
 
+export interface ResetRequest {
+  force?: boolean;
+  seed?: string | null;
+}
+
 export interface Retirement {
   is_member: boolean;
   progress: Array<string>;

@@ -93,6 +93,7 @@ async fn dry_run(cx: &RequestContext, is_operator: bool) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_exists(vhost)?;
     let policy = super::parse(&cx.body, vhost, name)?;
+    super::authorize(cx, vhost, name, Some(&policy)).await?;
     let command = if is_operator { Command::PutOperatorPolicy } else { Command::PutPolicy };
     let command = command(policy.clone());
     let mut after = State::clone(&cx.state);

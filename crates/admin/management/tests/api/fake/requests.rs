@@ -115,6 +115,8 @@ impl FakeNode {
             }
             AdminRequest::ReloadConfig(it) => it.reply(Ok(ReloadReport::default())),
             AdminRequest::SetConfig(it) => it.reply(Ok(())),
+            AdminRequest::Reset(it) => it.reply(Ok(())),
+            AdminRequest::StartApp(it) => it.reply(Ok(())),
             AdminRequest::Shutdown(it) => it.reply(Ok(())),
             AdminRequest::SyncMetadata(it) => it.reply(Ok(())),
             AdminRequest::ReconcileNow(it) => it.reply(Ok(())),

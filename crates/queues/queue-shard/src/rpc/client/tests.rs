@@ -884,3 +884,26 @@ fn unanswered_query_becomes_a_numbered_command() {
         assert!(reply.try_recv().is_err(), "a late answer is ignored");
     }
 }
+
+#[test]
+fn polls_slow_down_behind_many_commands_that_are_not_durable() {
+    let mut fixture = Fixture::new();
+    fixture.publish(1);
+    let mut poll = |number: u64, reply: Reply| {
+        let result = fixture.request(get());
+        fixture.receive(response(0, vec![QueueEvent::Reply { number, reply }]));
+        result
+    };
+    let last = MAX_UNACKNOWLEDGED as u64;
+    for number in 3..=last {
+        assert!(poll(number, Reply::Empty).try_recv().is_ok());
+    }
+    let mut slow = poll(last + 1, Reply::Empty);
+    assert!(slow.try_recv().is_err());
+    let message = Message::from_parts("", "key", &[0, 0], b"body");
+    let reply = Reply::GetOk { seq: Seq(1), redelivered: false, message, remaining: 0 };
+    assert!(poll(last + 2, reply).try_recv().is_ok(), "a message is not delayed");
+    assert_eq!(fixture.client.deadline(), Some(NOW + SLOW_POLL_DELAY));
+    fixture.client.tick(NOW + SLOW_POLL_DELAY);
+    assert!(matches!(slow.try_recv(), Ok(Reply::Empty)));
+}
