@@ -241,6 +241,10 @@ def templates():
     ):
         assert helm("template", values=values, check=False).returncode != 0, f"{values} was accepted"
 
+    assert scrape_jobs()["shop-leveret-queues"]["basicAuth"]["password"]["name"] == "shop-leveret"
+    assert scrape_jobs(existingSecret="own")["shop-leveret-queues"]["basicAuth"]["username"]["name"] == "own"
+    assert '"[::]:25672"' in helm("template", values={"ipFamily": "IPv6"}).stdout
+
     objects = render(OTHER_VALUES)
     assert [port["port"] for port in objects["Service", "shop-broker"]["spec"]["ports"]] == [5671, 15671]
     pod = objects["StatefulSet", "shop-broker"]["spec"]["template"]["spec"]

@@ -94,7 +94,7 @@ tls:
   allowPlaintext: false
 
 metrics:
-  # Serves unauthenticated metrics on port 15692 of each pod.
+  # Serves metrics on port 15692 of each pod. Those with the names of queues need a login.
   enabled: true
   serviceMonitor:
     # Requires the Prometheus Operator.
@@ -102,6 +102,9 @@ metrics:
     interval: 30s
     # Also scrapes series per queue, which the backlog alerts need. Disable it for very many queues.
     perQueue: true
+    # A Secret with the `username` and `password` for those series, of a user with the tag
+    # monitoring. If it is empty, Prometheus logs in as the administrator.
+    existingSecret: ""
     labels: {}
 
 service:
@@ -165,6 +168,8 @@ priorityClassName: ""
 podAnnotations: {}
 podLabels: {}
 clusterDomain: cluster.local
+# The family of the pods' addresses. IPv6 also serves the IPv4 clients of a dual-stack cluster.
+ipFamily: IPv4
 
 podSecurityContext:
   runAsNonRoot: true

@@ -109,7 +109,7 @@ metrics: 15692
   "quorum_queue.continuous_membership_reconciliation.enabled" true
 }}
 {{- range $name, $port := include "leveret.ports" . | fromYaml }}
-  {{- $_ := set $config (print "listeners." (replace "-" "_" $name)) (print "0.0.0.0:" $port) }}
+  {{- $_ := set $config (print "listeners." (replace "-" "_" $name)) (print (eq $.Values.ipFamily "IPv6" | ternary "[::]:" "0.0.0.0:") $port) }}
 {{- end }}
 {{- if .Values.tls.enabled }}
   {{- range list "tls" "management.tls" }}
@@ -123,7 +123,6 @@ metrics: 15692
 {{- end }}
 {{- if include "leveret.definitionsSecretName" . }}
   {{- $_ := set $config "definitions.path" "/etc/leveret-definitions/definitions.json" }}
-  {{- $_ := set $config "definitions.skip_if_unchanged" true }}
 {{- end }}
 {{- range $key, $value := .Values.config }}
   {{- $_ := set $config $key $value }}
