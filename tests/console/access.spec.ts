@@ -69,3 +69,48 @@ test("a restricted user sees only what tags and permissions allow", async ({
   await ui.open("users");
   await expect(ui.main).toContainText("Access denied");
 });
+
+test("dialogs widen no permission and keep the last administrator", async ({ ui, cluster }) => {
+  const narrow = { configure: "^a$", write: "^a$", read: "^a$" };
+  await cluster.api("PUT", "users/carol", { password: "carol", tags: "" });
+  await cluster.api("PUT", "permissions/%2F/carol", narrow);
+  for (const { name, tags } of await cluster.api("GET", "users"))
+    if (name !== "guest" && tags.includes("administrator"))
+      await cluster.api("DELETE", `users/${encodeURIComponent(name)}`);
+  await ui.logIn();
+  await ui.open("users/carol");
+  await ui.click("Set permissions");
+  await expect(ui.dialog.getByLabel("Read")).toHaveValue("");
+  await ui.dialog.getByLabel("Virtual host").selectOption("/");
+  await ui.click("Save", ui.dialog);
+  await expect(ui.dialog).toContainText("already has such an entry");
+
+  await ui.open("users/guest");
+  await ui.click("Edit user");
+  await ui.dialog.getByLabel(/^administrator/).uncheck();
+  await ui.click("Save", ui.dialog);
+  await expect(ui.dialog).toContainText("only administrator");
+  await ui.click("Cancel", ui.dialog);
+  await ui.click("Delete");
+  await ui.click("Delete", ui.dialog);
+  await expect(ui.dialog).toContainText("only administrator");
+});
+
+test("a logout reaches other tabs, and outlasts an unreachable broker", async ({ ui, page }) => {
+  await page.setViewportSize({ width: 1280, height: 800 });
+  await ui.logIn();
+  await ui.open("queues?vhost=%2F");
+  const other = await page.context().newPage();
+  await other.goto(ui.url);
+  await expect(ui.button("Log out", other)).toBeVisible();
+  await expect(ui.button("Log out")).toBeInViewport();
+  await page.context().route("**/api/login", (route) => route.abort());
+  await ui.click("Log out");
+  await expect(ui.main).toContainText("has not confirmed it");
+  expect(page.url()).not.toContain("vhost");
+  await expect(ui.button("Log in", other)).toBeVisible();
+  await page.context().unroute("**/api/login");
+  await page.reload();
+  await expect.poll(() => page.context().cookies()).toEqual([]);
+  await expect(ui.button("Log in")).toBeVisible();
+});

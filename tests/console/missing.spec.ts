@@ -273,7 +273,7 @@ test("a rejected message is in a dead letter queue", async ({ ui, cluster, chann
       /Waiting in queue parking.*dead-lettered from queue refunds because a consumer rejected it/,
     );
     await result.getByRole("link", { name: "Show message" }).click();
-    await expect(ui.rows("messages")).toHaveText([/refund-1/]);
+    await expect(ui.main.locator("pre")).toHaveText("refund-1");
   });
 });
 
@@ -297,7 +297,7 @@ test("a message waits in a delayed exchange", async ({ ui, cluster, channels }) 
   await solve(ui, async () => {
     const result = await find(ui, "reminder-1");
     await expect(result).toContainText(/Delayed in exchange scheduler.*Its delay has not elapsed/);
-    await result.getByRole("link", { name: "Show pending messages" }).click();
+    await result.getByRole("link", { name: "Show message" }).click();
     await expect(ui.rows("pending messages")).toHaveText([/reminder-1/]);
   });
 });

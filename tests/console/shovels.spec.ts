@@ -40,7 +40,7 @@ test("add a shovel, see why it is blocked, then restart and delete it", async ({
 
   await amqp.bindQueue("inbox", "amq.direct", "shovelled");
   await expect(rows).toContainText("Running");
-  await expect(rows.locator(".number")).toHaveText(["1", "0", "4"]);
+  await expect(rows.locator(".number")).toHaveText([/^1\s*4 remain$/, "0"]);
 
   const definition = () =>
     cluster.api("GET", `parameters/shovel/%2F/${encodeURIComponent(HOSTILE)}`);
@@ -51,7 +51,7 @@ test("add a shovel, see why it is blocked, then restart and delete it", async ({
 
   await ui.click("Restart");
   await ui.submit("Restart");
-  await expect(rows.locator(".number").first()).toHaveText("0");
+  await expect(rows.locator(".number").first()).toHaveText(/^0/);
 
   await ui.click("Delete");
   await expect(ui.dialog).toContainText("Unconfirmed messages return to the source queue");

@@ -8,10 +8,17 @@ const TOKEN_REJECTED =
   "The broker rejected your access token, which has expired or is not valid for this broker. " +
   "Log in again. If that fails, ask an administrator to check the broker's log.";
 
+const SESSION_ENDED =
+  "Your session has ended: it has expired or was logged out, or your account has changed. " +
+  "Log in again.";
+
+/** The nodes whose clients the latest listing lacks. */
+export const missingNodes = new Store<string | null>(null);
+
 /** The current user: `null` if logged out, `undefined` until that is known. */
 export const session = new Store<CurrentUser | null | undefined>(undefined);
 
-/** Why single sign-on failed or ended. The login page shows it. */
+/** Why a login failed or ended. The login page shows it. */
 export const loginError = new Store<string | undefined>(undefined);
 
 /** Forgets the user and any tokens, which shows the login page. */
@@ -55,18 +62,21 @@ export async function request(url: string, init: RequestInit = {}): Promise<Resp
   });
   const behind = response.headers.get("leveret-nodes-behind");
   if (behind) toast(`The change has not been applied on ${behind} yet.`, "warn");
+  if (/connections|channels|consumers/.test(url))
+    missingNodes.set(response.headers.get("leveret-nodes-missing"));
   if (response.ok) return response;
-  const { error = "", reason } = await response.json().catch(() => ({}));
+  const { error = "", reason, detail } = await response.json().catch(() => ({}));
   // A missing permission is also a 401, but spelled `not_authorised`. A late response to a token
   // that has been replaced says nothing about the current one.
   if (response.status === 401 && error === "not_authorized" && token === storedToken()) {
     if (token) endSession(TOKEN_REJECTED);
+    else if (session.value) endSession(SESSION_ENDED);
     else session.set(null);
   }
   throw new ApiError(
     response.status,
     error,
-    String(reason ?? `The request failed with status ${response.status}.`),
+    String(detail ?? reason ?? `The request failed with status ${response.status}.`),
   );
 }
 
@@ -94,6 +104,13 @@ export async function exists(url: string): Promise<boolean> {
     if (error instanceof ApiError && error.status === 404) return false;
     throw error;
   }
+}
+
+/** Declares a queue or an exchange. Returns a remark if it existed already. */
+export async function declare(url: string, body: object): Promise<string | undefined> {
+  const headers = { "Content-Type": "application/json" };
+  const { status } = await request(url, { method: "PUT", headers, body: JSON.stringify(body) });
+  return status === 201 ? undefined : "It already exists with these settings. Nothing has changed.";
 }
 
 /** Saves a response as a file. A plain link would lack the `X-Requested-With` header. */

@@ -1,6 +1,7 @@
 import { useState } from "preact/hooks";
-import { download, request, send } from "../api/client";
+import { ApiError, download, endSession, request, send } from "../api/client";
 import type { ImportDryRun, ImportProgress, Loss } from "../api/types";
+import { plural, visible } from "../lib/format";
 import { path, useParam, withQuery } from "../lib/router";
 import { Store } from "../lib/store";
 import { ImportPreview } from "../parts/ImportPreview";
@@ -9,7 +10,7 @@ import { useNames } from "../parts/selects";
 import { Action } from "../ui/dialog";
 import { Input, Select } from "../ui/fields";
 import { Form, type Values } from "../ui/Form";
-import { Page, Section } from "../ui/layout";
+import { Notice, Page, Section } from "../ui/layout";
 import { Name } from "../ui/text";
 import { toast } from "../ui/toast";
 
@@ -27,6 +28,8 @@ interface Preview {
   vhost: string;
   /** A copy, so that the import sends what was previewed even if the file changes. */
   body: Blob;
+  /** The number of virtual hosts whose objects the file has. */
+  vhostCount: number;
   dryRun: ImportDryRun;
   loss: Loss;
 }
@@ -36,7 +39,13 @@ async function previewFile(values: Values): Promise<Preview> {
   const body = new Blob([await file.arrayBuffer()]);
   const dryRun = await send<ImportDryRun>("POST", `dry-run/${url}`, body);
   const loss = await countLoss("POST", url, body);
-  return { url, fileName: file.name, vhost: values.text("vhost"), body, dryRun, loss };
+  const vhostCount = await countVhosts(body).catch(() => 0);
+  return { url, fileName: file.name, vhost: values.text("vhost"), body, vhostCount, dryRun, loss };
+}
+
+async function countVhosts(file: Blob) {
+  const objects = Object.values<{ vhost?: string }[]>(JSON.parse(await file.text())).flat();
+  return new Set(objects.map((object) => object?.vhost).filter(Boolean)).size;
 }
 
 function reveal(element: HTMLElement | null) {
@@ -73,11 +82,31 @@ async function importFile(url: string, body: Blob) {
   });
   const last = await followImport(response).finally(() => progress.set(undefined));
   if (!last?.skipped) {
-    const reason = last?.error?.reason ?? "the connection was lost";
+    const reason = last?.error?.detail ?? last?.error?.reason ?? "the connection was lost";
     throw new Error(`The import is incomplete: ${reason}.`);
   }
   const behind = last.nodes_behind?.join(", ");
   if (behind) toast(`The change has not been applied on ${behind} yet.`, "warn");
+  const { skipped } = last;
+  const summary =
+    skipped.length > 0
+      ? `The definitions were imported, except for ${plural(skipped.length, "object")}.`
+      : "The definitions were imported.";
+  await request("whoami").catch((error) => {
+    if (error instanceof ApiError && error.status === 401)
+      endSession(`${summary} They have changed your account, so log in again.`);
+  });
+  if (skipped.length === 0) return void toast("Definitions imported");
+  return (
+    <>
+      <Notice tone="warn">{summary}</Notice>
+      <ul>
+        {skipped.map(({ object, vhost, reason }) => (
+          <li>{visible(`${object}${vhost && ` in '${vhost}'`}: ${reason}`)}</li>
+        ))}
+      </ul>
+    </>
+  );
 }
 
 function Progress() {
@@ -90,12 +119,15 @@ function Import({ preview, onDone }: { preview: Preview; onDone: () => void }) {
     <RemovalDialog
       title="Import these definitions?"
       submit="Import"
-      done="Definitions imported"
       method="POST"
       url={preview.url}
       body={preview.body}
       scope="limits"
-      onSubmit={(url) => importFile(url, preview.body).then(onDone)}
+      onSubmit={async (url) => {
+        const outcome = await importFile(url, preview.body);
+        onDone();
+        return outcome;
+      }}
     >
       <p>
         <strong>
@@ -116,6 +148,12 @@ function Import({ preview, onDone }: { preview: Preview; onDone: () => void }) {
       }
     >
       <div class="section" ref={reveal}>
+        {preview.vhost && preview.vhostCount > 1 && (
+          <Notice tone="warn">
+            The file has the objects of {preview.vhostCount} virtual hosts, which would all be
+            merged into this one. Its users and permissions would be left out.
+          </Notice>
+        )}
         {preview.loss.queue_count > 0 && <LossNotice loss={preview.loss} byLimit />}
         <LossByQueue loss={preview.loss} />
         <ImportPreview dryRun={preview.dryRun} />

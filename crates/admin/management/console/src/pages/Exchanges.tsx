@@ -1,5 +1,5 @@
 import { useState } from "preact/hooks";
-import { send } from "../api/client";
+import { declare, send } from "../api/client";
 import { useResource } from "../api/resource";
 import type { Paged, Scoped } from "../api/shapes";
 import type { Binding, Exchange, Overview, RouteTestResult } from "../api/types";
@@ -28,7 +28,7 @@ import { VhostSelect } from "../parts/selects";
 import { DELAYED_EXCHANGE_ARGUMENTS, EXCHANGE_ARGUMENTS } from "../parts/suggestions";
 import { numeric } from "../ui/DataTable";
 import { Action, FormDialog } from "../ui/dialog";
-import { Check, Input, Row, Select } from "../ui/fields";
+import { Check, NameInput, Row, Select } from "../ui/fields";
 import type { Values } from "../ui/Form";
 import { Facts, Notice, Page, Section, Tabs } from "../ui/layout";
 import { Listing } from "../ui/Listing";
@@ -206,7 +206,8 @@ function Routing({
               <>
                 {outgoing.items.length === 0 && (
                   <Notice tone="idle">
-                    Nothing is bound to this exchange, so its messages are unroutable.
+                    Nothing is bound to this exchange, so only an alternate exchange can take its
+                    messages.
                   </Notice>
                 )}
                 <BindingDiagram
@@ -283,8 +284,8 @@ function Declare() {
   const types = data?.exchange_types.map((type) => type.name) ?? [];
   const [type, setType] = useState<string>();
   const isDelayed = (type ?? types[0]) === DELAYED_TYPE;
-  const declare = (values: Values) =>
-    send("PUT", exchangePath({ vhost: values.text("vhost"), name: values.text("name") }), {
+  const submit = (values: Values) =>
+    declare(exchangePath({ vhost: values.text("vhost"), name: values.text("name") }), {
       type: values.text("type"),
       durable: values.has("durable"),
       auto_delete: values.has("auto_delete"),
@@ -299,9 +300,9 @@ function Declare() {
       title="Declare an exchange"
       submit="Declare"
       done="Exchange declared"
-      onSubmit={declare}
+      onSubmit={submit}
     >
-      <Input label="Name" name="name" required />
+      <NameInput />
       <Row>
         <VhostSelect />
         <Select label="Type" name="type" required choices={types} onChange={setType} />

@@ -191,6 +191,13 @@ function Search({ vhost, query }: { vhost: string; query: Query }) {
   const searched = total("messages_searched");
   const messages = Math.max(searched, total("messages"));
   const showsVhost = all.length > 1;
+  const hasGap = (pattern: RegExp) => all.some(({ gaps }) => gaps.some((gap) => pattern.test(gap)));
+  const places = [
+    skipped > 0 && `in the ${plural(skipped, "queue")} that could not be searched`,
+    hasGap(/^(\d+ of \d+|Some|The) discards of /) &&
+      "among the discards under Not covered, such as cancelled or expired messages",
+    (vhost || hasGap(/^Virtual host /)) && "in a virtual host that was not searched",
+  ].filter(Boolean);
   return (
     <>
       <div class="pager">
@@ -211,14 +218,10 @@ function Search({ vhost, query }: { vhost: string; query: Query }) {
       {error && <Notice tone="bad">The search failed. {visible(error)}</Notice>}
       {isComplete && stored + discarded === 0 && (
         <Empty title="No message found">
-          {skipped > 0 && (
-            <strong>
-              It may be in the {plural(skipped, "queue")} that could not be searched.{" "}
-            </strong>
-          )}
-          It may have been consumed and acknowledged, or never have reached the broker. The value
-          must match exactly. To see where a message would go, open its{" "}
-          <a href={href("exchanges")}>exchange</a> and choose Test routing.
+          {places.length > 0 && <strong>It may be {places.join(", or ")}. </strong>}
+          {places.length > 0 ? "Otherwise it" : "It"} may have been consumed and acknowledged, or
+          never have reached the broker. The value must match exactly. To see where a message would
+          go, open its <a href={href("exchanges")}>exchange</a> and choose Test routing.
         </Empty>
       )}
       {discarded > 0 && (
@@ -305,6 +308,11 @@ function explain(message: FoundMessage): [string, string] {
         `It is leaving because ${explainDeath(reason)}, and waits until a dead letter queue accepts it. Check the dead letter exchange and its queues.`,
       ];
     case "ready": {
+      if (reason === "expired")
+        return [
+          "Expired in",
+          "Its TTL has elapsed, so it will not be delivered. It leaves when it reaches the head of the queue.",
+        ];
       const wait = WAITS.get(reason ?? "");
       return ["Waiting in", wait ? `It waits because ${wait}.` : "It is ready for delivery."];
     }
@@ -316,8 +324,12 @@ function Stored({ vhost, showsVhost, message }: Place & { message: FoundMessage 
   const [heading, explanation] = explain(message);
   const link =
     source_type === "exchange"
-      ? href(exchangePath({ vhost, name }), { tab: "pending" })
-      : href(queuePath({ vhost, name }), { tab: "messages", cursor: message.id });
+      ? href(exchangePath({ vhost, name }), { tab: "pending", message: message.id })
+      : href(queuePath({ vhost, name }), {
+          tab: "messages",
+          cursor: message.id,
+          message: message.id,
+        });
   const optional = (text?: string | null, to?: string) => !!text && <Name of={text} to={to} />;
   const connection = holder?.connection_name;
   return (
@@ -333,7 +345,7 @@ function Stored({ vhost, showsVhost, message }: Place & { message: FoundMessage 
           ]}
         />
         <div class="actions">
-          <a href={link}>{source_type === "exchange" ? "Show pending messages" : "Show message"}</a>
+          <a href={link}>Show message</a>
         </div>
       </header>
       {death_queue && (

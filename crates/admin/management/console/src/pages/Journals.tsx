@@ -9,7 +9,7 @@ import { NodeLink } from "../parts/links";
 import { NodeSelect, useNames } from "../parts/selects";
 import { DataTable, Disclosure, numeric } from "../ui/DataTable";
 import { Action, Confirm, FormDialog } from "../ui/dialog";
-import { Input, Row, Select } from "../ui/fields";
+import { NameInput, Row, Select } from "../ui/fields";
 import type { Values } from "../ui/Form";
 import { Empty, Facts, Notice, Page, Section } from "../ui/layout";
 import { Loaded } from "../ui/Loaded";
@@ -208,7 +208,7 @@ function Create() {
     });
   return (
     <FormDialog title="Create a journal" submit="Create" done="Journal created" onSubmit={create}>
-      <Input label="Name" name="name" required />
+      <NameInput />
       <Row>
         <Select label="Node" name="node" required choices={nodes} />
         <Select label="Backup" name="backup" choices={[["", "None"], ...nodes]} />

@@ -17,13 +17,14 @@ import { Name } from "../ui/text";
 
 export function Moves() {
   const { url, vhostColumn } = useScope("moves");
+  const listed = useResource<MoveStatus[]>(url);
   return (
     <Page
       title="Moves"
       subtitle="Running and recent moves and replays. A move ends, and is no longer listed, when its node stops."
     >
-      <StartedMoves />
-      <Loaded from={useResource<MoveStatus[]>(url)}>
+      <StartedMoves except={listed.data} />
+      <Loaded from={listed}>
         {(moves) => (
           <DataTable<MoveStatus>
             label="moves"

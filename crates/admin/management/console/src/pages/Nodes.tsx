@@ -224,9 +224,9 @@ function Drain({ name }: { name: string }) {
         <strong>
           <Name of={name} />
         </strong>{" "}
-        will close its client connections and refuse new ones until it is revived. Exclusive queues
-        of these clients will be deleted. Quorum queue leaders and journal pairs move to other
-        nodes.
+        will close its client connections and refuse new ones until it is revived or restarted.
+        Exclusive queues of these clients will be deleted. Quorum queue leaders and journal pairs
+        move to other nodes.
       </p>
       <StopCheck node={name} />
     </Confirm>

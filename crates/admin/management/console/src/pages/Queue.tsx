@@ -244,10 +244,14 @@ function Pause({ queue }: { queue: Queue }) {
       done={queue.paused ? "Queue resumed" : "Queue paused"}
       onSubmit={() => send("PUT", `${queuePath(queue)}/${label.toLowerCase()}`, {})}
     >
-      <p>
-        A paused queue delivers nothing. It still accepts messages, and its TTLs and length limits
-        still remove them. Consumers stay subscribed and can acknowledge what they hold.
-      </p>
+      {queue.paused ? (
+        <p>The queue will deliver its messages to its consumers again, starting at once.</p>
+      ) : (
+        <p>
+          A paused queue delivers nothing. It still accepts messages, and its TTLs and length limits
+          still remove them. Consumers stay subscribed and can acknowledge what they hold.
+        </p>
+      )}
     </FormDialog>
   );
   return <Action label={label} dialog={dialog} />;

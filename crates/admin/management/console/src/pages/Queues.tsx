@@ -1,5 +1,5 @@
 import { useState } from "preact/hooks";
-import { send } from "../api/client";
+import { declare } from "../api/client";
 import type { Queue } from "../api/types";
 import { count, rate } from "../lib/format";
 import { isRetainedStore, NodeLink, QueueLink, queuePath, useScope } from "../parts/links";
@@ -9,7 +9,7 @@ import { StreamList } from "../parts/streams";
 import { CLASSIC_ARGUMENTS, QUORUM_ARGUMENTS, STREAM_ARGUMENTS } from "../parts/suggestions";
 import { numeric } from "../ui/DataTable";
 import { Action, FormDialog } from "../ui/dialog";
-import { Check, Input, Row, Select } from "../ui/fields";
+import { Check, NameInput, Row, Select } from "../ui/fields";
 import type { Values } from "../ui/Form";
 import { Page, Tabs } from "../ui/layout";
 import { Listing } from "../ui/Listing";
@@ -149,15 +149,15 @@ const REPLICATED_ARGUMENTS = new Map([
 function Declare() {
   const [type, setType] = useState("");
   const isReplicated = REPLICATED_ARGUMENTS.has(type);
-  const declare = (values: Values) =>
-    send("PUT", queuePath({ vhost: values.text("vhost"), name: values.text("name") }), {
+  const submit = (values: Values) =>
+    declare(queuePath({ vhost: values.text("vhost"), name: values.text("name") }), {
       durable: isReplicated || values.has("durable"),
       auto_delete: values.has("auto_delete"),
       arguments: { ...(type && { "x-queue-type": type }), ...readTable(values, "arguments") },
     });
   return (
-    <FormDialog title="Declare a queue" submit="Declare" done="Queue declared" onSubmit={declare}>
-      <Input label="Name" name="name" required />
+    <FormDialog title="Declare a queue" submit="Declare" done="Queue declared" onSubmit={submit}>
+      <NameInput />
       <Row>
         <VhostSelect />
         <Select

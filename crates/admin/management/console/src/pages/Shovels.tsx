@@ -11,7 +11,7 @@ import { ConfirmRemoval } from "../parts/loss";
 import { useNames, VhostSelect } from "../parts/selects";
 import { numeric, rowActions } from "../ui/DataTable";
 import { Action, FormDialog } from "../ui/dialog";
-import { Input, Row, Select } from "../ui/fields";
+import { Input, NameInput, Row, Select } from "../ui/fields";
 import type { Values } from "../ui/Form";
 import { Page } from "../ui/layout";
 import { Listing } from "../ui/Listing";
@@ -40,7 +40,7 @@ export function Shovels() {
           vhostColumn,
           {
             title: "State",
-            search: ["state", "blocked_status", "reason"],
+            search: ["state", "blocked_status", "reason", "node"],
             sort: "state",
             kind: "prose",
             cell: (row) => <ShovelState shovel={row} />,
@@ -55,12 +55,17 @@ export function Shovels() {
             search: ["dest_queue", "dest_exchange", "dest_exchange_key", "dest_uri"],
             cell: (row) => <Endpoint shovel={row} side="dest" />,
           },
-          { title: "Node", sort: "node", cell: (row) => <NodeLink name={row.node} /> },
-          numeric("Forwarded", (row) => count(row.forwarded), "forwarded"),
-          numeric("Pending", (row) => count(row.pending), "pending"),
-          numeric("Remaining", (row) =>
-            typeof row.remaining === "string" ? "Unlimited" : count(row.remaining),
+          numeric(
+            "Forwarded",
+            (row) => (
+              <>
+                {count(row.forwarded)}
+                {typeof row.remaining === "number" && <small>{count(row.remaining)} remain</small>}
+              </>
+            ),
+            "forwarded",
           ),
+          numeric("Pending", (row) => count(row.pending), "pending"),
           can("policymaker") &&
             rowActions((row) => (
               <>
@@ -75,10 +80,15 @@ export function Shovels() {
   );
 }
 
-function ShovelState({ shovel: { state, blocked_status, reason } }: { shovel: Shovel }) {
+function ShovelState({ shovel: { state, blocked_status, reason, node } }: { shovel: Shovel }) {
   return (
     <>
       <State of={state === "running" && blocked_status === "blocked" ? "blocked" : state} />
+      {node && (
+        <small>
+          on <NodeLink name={node} />
+        </small>
+      )}
       {reason && <small>{visible(reason)}</small>}
     </>
   );
@@ -174,7 +184,7 @@ function ShovelForm({ shovel, old = {} }: { shovel?: Scoped; old?: Table }) {
         </p>
       ) : (
         <Row>
-          <Input label="Name" name="name" required />
+          <NameInput />
           <VhostSelect />
         </Row>
       )}

@@ -6,7 +6,7 @@ import { navigate, path } from "../lib/router";
 import { UserLink } from "../parts/links";
 import { GrantAccess, Permissions } from "../parts/Permissions";
 import { Action, Confirm, FormDialog, openDialog } from "../ui/dialog";
-import { Check, Input } from "../ui/fields";
+import { Check, Input, NameInput } from "../ui/fields";
 import type { Values } from "../ui/Form";
 import { Page } from "../ui/layout";
 import { Listing } from "../ui/Listing";
@@ -64,6 +64,16 @@ export function UserPage({ name }: { name: string }) {
   );
 }
 
+/** Throws if nobody but `name` could log in as an administrator. */
+async function keepAdministrator(name: string) {
+  const users: User[] = await (await request("users?columns=name,tags,password_hash")).json();
+  const administrators = users.filter(
+    (user) => user.tags.includes("administrator") && (user.name === name || user.password_hash),
+  );
+  if (administrators.length === 1 && administrators[0]!.name === name)
+    throw new Error("This is the only administrator. Add another one first, or use leveretctl.");
+}
+
 function Edit({ user }: { user?: User }) {
   const save = async (values: Values) => {
     const url = path`users/${user?.name ?? values.text("name")}`;
@@ -79,6 +89,7 @@ function Edit({ user }: { user?: User }) {
       : { password };
     const others = user?.tags.filter((tag) => !Object.hasOwn(TAGS, tag)) ?? [];
     const tags = [...Object.keys(TAGS).filter((tag) => values.has(tag)), ...others];
+    if (user && !tags.includes("administrator")) await keepAdministrator(user.name);
     await send("PUT", url, { ...credentials, tags });
     if (user) return;
     navigate(url);
@@ -91,7 +102,7 @@ function Edit({ user }: { user?: User }) {
       done="User saved"
       onSubmit={save}
     >
-      {!user && <Input label="Name" name="name" required />}
+      {!user && <NameInput />}
       <Input
         label="Password"
         name="password"
@@ -120,7 +131,11 @@ function Delete({ name }: { name: string }) {
       label="Delete"
       title="Delete this user?"
       done="User deleted"
-      onSubmit={() => send("DELETE", path`users/${name}`).then(() => navigate("users"))}
+      onSubmit={async () => {
+        await keepAdministrator(name);
+        await send("DELETE", path`users/${name}`);
+        navigate("users");
+      }}
     >
       <p>
         <strong>

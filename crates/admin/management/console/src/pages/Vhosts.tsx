@@ -9,7 +9,7 @@ import { ConfirmRemoval } from "../parts/loss";
 import { Permissions } from "../parts/Permissions";
 import { numeric } from "../ui/DataTable";
 import { Action, FormDialog } from "../ui/dialog";
-import { Check, Input, Select } from "../ui/fields";
+import { Check, Input, NameInput, Select } from "../ui/fields";
 import type { Values } from "../ui/Form";
 import { Page } from "../ui/layout";
 import { Listing } from "../ui/Listing";
@@ -98,6 +98,8 @@ export function VhostPage({ name }: { name: string }) {
   );
 }
 
+const QUEUE_TYPES = ["classic", "quorum", "stream"];
+
 function Edit({ vhost }: { vhost?: Vhost }) {
   const save = async (values: Values) => {
     const url = path`vhosts/${vhost?.name ?? values.text("name")}`;
@@ -120,7 +122,7 @@ function Edit({ vhost }: { vhost?: Vhost }) {
       done="Virtual host saved"
       onSubmit={save}
     >
-      {!vhost && <Input label="Name" name="name" required />}
+      {!vhost && <NameInput />}
       <Input label="Description" name="description" defaultValue={vhost?.description} />
       <Input
         label="Tags"
@@ -131,7 +133,8 @@ function Edit({ vhost }: { vhost?: Vhost }) {
       <Select
         label="Default queue type"
         name="type"
-        choices={[["", "Broker default"], "classic", "quorum", "stream"]}
+        // The broker's default applies only when a virtual host is created.
+        choices={vhost ? QUEUE_TYPES : [["", "Broker default"], ...QUEUE_TYPES]}
         initial={vhost?.default_queue_type}
       />
       <Check

@@ -45,7 +45,7 @@ export function BindingDiagram({
   const destinations = neighbors(outgoing, "destination");
   const alternate = exchange.arguments["alternate-exchange"];
   if (typeof alternate === "string")
-    destinations.push({ name: alternate, isQueue: false, keys: ["(unroutable)"] });
+    destinations.push({ name: alternate, isQueue: false, keys: ["(alternate)"] });
   if (sources.length + destinations.length === 0) return null;
 
   // The origin is the centre of the exchange.

@@ -78,7 +78,9 @@ export function GetMessages({ queue }: { queue: Queue }) {
           <Notice tone={removes ? "warn" : "idle"}>{mode.effect}</Notice>
         </Form>
       </div>
-      {messages?.length === 0 && <Empty title="No messages are ready" />}
+      {messages?.length === 0 && (
+        <Empty title={queue.paused ? "A paused queue delivers nothing" : "No messages are ready"} />
+      )}
       {messages?.map((message, index) => (
         <MessageView vhost={queue.vhost} title={`Message ${index + 1}`} message={message} />
       ))}

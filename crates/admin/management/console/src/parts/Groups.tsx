@@ -66,7 +66,7 @@ export function Groups({ queue }: { queue: Queue }) {
               {
                 title: "Oldest message",
                 cell: ({ oldest_id: id }) => (
-                  <Name of={id} to={`${url}?tab=messages&cursor=${id}`} />
+                  <Name of={id} to={`${url}?tab=messages&cursor=${id}&message=${id}`} />
                 ),
               },
               numeric("Age", (group) => duration(group.oldest_age_ms)),

@@ -33,7 +33,11 @@ export function ImportPreview({ dryRun: { objects, would_succeed } }: { dryRun: 
       <DataTable<(typeof rows)[number]>
         label="changes"
         rows={rows.slice(0, MAX_ROWS)}
-        hint="The broker already has everything in this file."
+        hint={
+          objects.length > 0
+            ? "The broker already has everything in this file."
+            : "The file has no objects for this import."
+        }
         columns={[
           { title: "Object", kind: "prose", cell: (row) => visible(row.object) },
           { title: "Virtual host", cell: (row) => <Name of={row.vhost} /> },

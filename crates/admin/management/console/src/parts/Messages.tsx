@@ -66,7 +66,7 @@ export function Messages({ queue }: { queue: Queue }) {
       exact: true,
     },
   );
-  const [open, setOpen] = useState<string>();
+  const [open, setOpen] = useState(params.get("message") ?? undefined);
   const [selection, setSelection] = useState<Selection>({ ids: [] });
   const token = scan.data?.token;
   // Under another token, the same IDs belong to other messages.
@@ -156,7 +156,7 @@ export function Messages({ queue }: { queue: Queue }) {
                   <span class="muted">Binary</span>
                 ) : (
                   <code class="preview">
-                    <Name of={payload.slice(0, PREVIEW_CHARACTERS).replace(/\s+/g, " ")} />
+                    <Name of={payload.slice(0, PREVIEW_CHARACTERS).replace(/\s+/g, " ").trim()} />
                   </code>
                 ),
             },
@@ -203,7 +203,11 @@ function Search({
   const [needsHeader, setNeedsHeader] = useState(!!filters.header_value);
   const apply = (values: Values) => {
     onChange();
-    setParams({ ...Object.fromEntries(FILTERS.map((key) => [key, values.text(key)])), cursor: "" });
+    // The start of a stream is whichever of its two fields was changed last.
+    if (values.text("time") && values.text("time") !== filters.time) values.delete("offset");
+    else if (values.text("offset")) values.delete("time");
+    const entries = FILTERS.map((key) => [key, values.text(key).trim()]);
+    setParams({ ...Object.fromEntries(entries), cursor: "", message: "" });
   };
   const showLatest = () => {
     const values = new Values();

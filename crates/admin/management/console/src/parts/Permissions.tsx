@@ -1,4 +1,4 @@
-import { send } from "../api/client";
+import { exists, send } from "../api/client";
 import { useResource } from "../api/resource";
 import { path } from "../lib/router";
 import { DataTable, rowActions } from "../ui/DataTable";
@@ -105,9 +105,14 @@ function PermissionTable({ kind, owner }: { kind: Kind; owner: Owner }) {
 }
 
 function Edit({ kind, given }: { kind: Kind; given: Partial<Permission> }) {
-  const save = (values: Values) => {
+  const save = async (values: Values) => {
     const { vhost = values.text("vhost"), user = values.text("user") } = given;
-    return send("PUT", path`${kind.collection}/${vhost}/${user}`, Object.fromEntries(values));
+    const url = path`${kind.collection}/${vhost}/${user}`;
+    const entry = values.has("exchange") ? url + path`/${values.text("exchange")}` : url;
+    // PUT would silently replace an entry that may be narrower.
+    if (given.read === undefined && (await exists(entry)))
+      throw new Error("This user already has such an entry. Choose Edit in its row to change it.");
+    await send("PUT", url, Object.fromEntries(values));
   };
   return (
     <FormDialog
@@ -129,10 +134,13 @@ function Edit({ kind, given }: { kind: Kind; given: Partial<Permission> }) {
       )}
       <Row>
         {kind.rights.map((right) => (
-          <Input label={RIGHTS[right]} name={right} defaultValue={given[right] ?? ".*"} />
+          <Input label={RIGHTS[right]} name={right} defaultValue={given[right]} />
         ))}
       </Row>
-      <small>Regular expressions for {kind.matches}. An empty one allows nothing.</small>
+      <small>
+        Regular expressions for {kind.matches}. An empty one allows nothing, and <code>.*</code>{" "}
+        everything.
+      </small>
     </FormDialog>
   );
 }

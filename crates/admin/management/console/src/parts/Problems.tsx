@@ -190,7 +190,8 @@ function Explanation({ problem }: { problem: Problem }) {
       )}
       <dt>Remedy</dt>
       <dd>
-        {problem.remedy} <a href={problem.manual}>Read the manual</a>
+        {problem.remedy.split("`").map((part, index) => (index % 2 ? <code>{part}</code> : part))}{" "}
+        <a href={problem.manual}>Read the manual</a>
         {problem.command && <Command text={problem.command} />}
       </dd>
       {consequences.length > 0 && (

@@ -7,6 +7,11 @@ import { readTable, TableEditor } from "../ui/TableEditor";
 import { exchangePath } from "./links";
 import { DELAY_HEADERS, MESSAGE_PROPERTIES } from "./suggestions";
 
+const PROPERTIES = [
+  ...MESSAGE_PROPERTIES.map(([key]) => key),
+  ...["app_id", "cluster_id", "content_encoding", "delivery_mode", "user_id"],
+];
+
 interface Props {
   exchange: Scoped;
   /** Fixes the key, to publish to one queue through the default exchange. */
@@ -18,6 +23,11 @@ interface Props {
 export function Publish({ exchange, routingKey, delayed }: Props) {
   const publish = async (values: Values) => {
     const delay = values.text("delay");
+    const properties = readTable(values, "properties");
+    // The API ignores other keys, as RabbitMQ's does.
+    const unknown = Object.keys(properties).find((key) => !PROPERTIES.includes(key));
+    if (unknown)
+      throw new Error(`"${unknown}" is not one of the properties ${PROPERTIES.join(", ")}.`);
     const { routed } = await send<{ routed: boolean }>(
       "POST",
       `${exchangePath(exchange)}/publish`,
@@ -27,7 +37,7 @@ export function Publish({ exchange, routingKey, delayed }: Props) {
         payload_encoding: values.text("encoding"),
         properties: {
           delivery_mode: values.has("persistent") ? 2 : 1,
-          ...readTable(values, "properties"),
+          ...properties,
           headers: { ...readTable(values, "headers"), ...(delay && { "x-delay": Number(delay) }) },
         },
       },

@@ -25,7 +25,9 @@ export function RouteForm({
     const form = card.current?.querySelector("form");
     if (linkedKey === null || !form) return;
     (form.elements.namedItem("routing_key") as HTMLInputElement).value = linkedKey;
-    form.requestSubmit();
+    // A link has no headers, so its result would be wrong for these exchanges.
+    if (!/headers/.test(`${exchange.type} ${exchange.arguments["x-delayed-type"]}`))
+      form.requestSubmit();
   }, [linkedKey]);
   const test = async (values: Values) => {
     onResult(undefined);
@@ -56,6 +58,8 @@ export function RouteForm({
 }
 
 export function RouteResult({ vhost, trace }: { vhost: string; trace: RouteTestResult }) {
+  const isMissing = (name?: string | null) =>
+    name != null && !trace.truncated && trace.steps.every((step) => step.exchange !== name);
   const { queues, steps, refusal, permission_refusal, near_matches } = trace;
   const hops = steps.flatMap((step) =>
     (step.bindings.length > 0 ? step.bindings : [undefined]).map((binding) => ({ step, binding })),
@@ -79,6 +83,14 @@ export function RouteResult({ vhost, trace }: { vhost: string; trace: RouteTestR
         <Notice tone="warn">
           Your permissions would refuse this publish: {visible(permission_refusal)}.
         </Notice>
+      )}
+      {steps.map(
+        ({ alternate_exchange: name }) =>
+          isMissing(name) && (
+            <Notice tone="warn">
+              The alternate exchange <Name of={name} /> does not exist.
+            </Notice>
+          ),
       )}
       <Notice tone={queues.length > 0 ? "good" : "warn"}>
         <div class="examples">

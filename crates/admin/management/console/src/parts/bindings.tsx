@@ -48,7 +48,9 @@ export const BINDING_COLUMNS: Columns<Binding> = [
 ];
 
 function Unbind({ binding }: { binding: Binding }) {
-  const url = `${bindingsPath(binding)}/${encodeURIComponent(binding.properties_key)}`;
+  // A browser would resolve the segment "..", and the broker decodes the key twice.
+  const key = binding.properties_key.replaceAll(".", "%2E");
+  const url = `${bindingsPath(binding)}/${encodeURIComponent(key)}`;
   return (
     <Confirm
       inRow

@@ -1,16 +1,18 @@
+import { useState } from "preact/hooks";
 import { send } from "../api/client";
 import { useResource } from "../api/resource";
-import type { Exchange, PendingMessage, PendingMessagePage } from "../api/types";
+import type { Exchange, PendingMessage, PendingMessagePage, QueuedMessage } from "../api/types";
 import { bytes, count, dateTime, duration, plural } from "../lib/format";
-import { withQuery } from "../lib/router";
+import { href, useParam, withQuery } from "../lib/router";
 import { CursorPager, useCursor } from "../ui/cursor";
-import { DataTable, numeric, rowActions } from "../ui/DataTable";
+import { DataTable, Disclosure, numeric, rowActions } from "../ui/DataTable";
 import { Confirm } from "../ui/dialog";
 import { Section, Stats } from "../ui/layout";
 import { AsOf, Loaded } from "../ui/Loaded";
 import { Name } from "../ui/text";
 import { exchangePath } from "./links";
 import { ConfirmRemoval } from "./loss";
+import { MessageView } from "./MessageView";
 
 export const DELAYED_TYPE = "x-delayed-message";
 
@@ -23,25 +25,38 @@ export function DelayedCounts({ pending, due }: { pending?: number; due?: number
 /** Lists pending messages. It is not polled, because listing reads them from the queue's log. */
 export function PendingMessages({ exchange }: { exchange: Exchange }) {
   const paging = useCursor();
+  const linked = useParam("message");
+  const [open, setOpen] = useState<string>();
   const page = useResource<PendingMessagePage>(
     withQuery(delayedPath(exchange), { cursor: paging.cursor }),
     { poll: false },
   );
   return (
     <Section title="Pending messages" actions={<Purge exchange={exchange} />}>
+      {linked && <Expanded exchange={exchange} id={linked} />}
       <Loaded from={page}>
         {({ items, next, token }) => (
           <div class="listing">
             <DataTable<PendingMessage>
               label="pending messages"
+              isFiltered
               rows={items}
+              detail={({ id }) => id === open && <Expanded exchange={exchange} id={id} />}
               hint={
                 next
                   ? "More messages may follow on the next page."
                   : "Messages with a positive x-delay header appear here until they are due."
               }
               columns={[
-                { title: "ID", cell: (row) => row.id },
+                {
+                  title: "ID",
+                  cell: ({ id }) => (
+                    <Disclosure id={id} open={open} setOpen={setOpen}>
+                      <span class="visually-hidden">Message </span>
+                      {id}
+                    </Disclosure>
+                  ),
+                },
                 { title: "Due", cell: (row) => dateTime(row.due) },
                 numeric("Remaining", (row) => duration(row.due - Date.now())),
                 { title: "Routing key", cell: (row) => <Name of={row.routing_key} /> },
@@ -54,11 +69,26 @@ export function PendingMessages({ exchange }: { exchange: Exchange }) {
             <CursorPager paging={paging} next={next} pending={page.pending}>
               {items.length > 0 && `${plural(items.length, "message")} in order of due time.`}
             </CursorPager>
+            <small>
+              <a href={href("find", { vhost: exchange.vhost })}>Find a message</a> searches all
+              pending messages.
+            </small>
             <AsOf from={page} />
           </div>
         )}
       </Loaded>
     </Section>
+  );
+}
+
+function Expanded({ exchange, id }: { exchange: Exchange; id: string }) {
+  const url = `${delayedPath(exchange)}/${encodeURIComponent(id)}`;
+  return (
+    <Loaded from={useResource<QueuedMessage>(url, { poll: false, exact: true })}>
+      {(message) => (
+        <MessageView vhost={exchange.vhost} title={`Message ${id}`} message={message} />
+      )}
+    </Loaded>
   );
 }
 

@@ -147,9 +147,10 @@ function Destination({ source }: { source: Scoped }) {
 }
 
 /** The live progress of the moves that this browser tab has started, from one queue or from all. */
-export function StartedMoves({ source }: { source?: Scoped }) {
+export function StartedMoves({ source, except }: { source?: Scoped; except?: MoveStatus[] }) {
   const isShown = ({ latest }: Started) =>
-    !source || (latest.vhost === source.vhost && latest.source === source.name);
+    !except?.some(({ id }) => id === latest.id) &&
+    (!source || (latest.vhost === source.vhost && latest.source === source.name));
   return (
     <>
       {started

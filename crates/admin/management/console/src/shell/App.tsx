@@ -1,5 +1,5 @@
 import { useEffect, useErrorBoundary, useLayoutEffect, useRef, useState } from "preact/hooks";
-import { session } from "../api/client";
+import { missingNodes, session } from "../api/client";
 import { can, restoreSession } from "../api/session";
 import { match, route } from "../lib/router";
 import { ProblemsProvider } from "../parts/Problems";
@@ -17,7 +17,7 @@ export function App() {
   useEffect(() => void restoreSession(), []);
   if (user === undefined) return null;
   return user ? (
-    <ProblemsProvider>
+    <ProblemsProvider key={user.name}>
       <Shell />
     </ProblemsProvider>
   ) : (
@@ -29,12 +29,14 @@ function Shell() {
   const location = route.use();
   const main = useRef<HTMLElement>(null);
   const shownPage = useRef(location.page);
+  const missing = missingNodes.use();
   const [menuOpen, setMenuOpen] = useState(false);
 
   useLayoutEffect(() => {
     setMenuOpen(false);
     if (shownPage.current === location.page) return;
     shownPage.current = location.page;
+    missingNodes.set(null);
     main.current?.focus({ preventScroll: true });
     scrollTo(0, 0);
   }, [location]);
@@ -55,6 +57,9 @@ function Shell() {
       <TopBar menuOpen={menuOpen} toggleMenu={() => setMenuOpen(!menuOpen)} />
       <Sidebar />
       <main id="main" class="stack" ref={main} tabIndex={-1}>
+        {missing && (
+          <Notice tone="warn">The clients of {missing} are left out: no response.</Notice>
+        )}
         <View key={location.page} page={location.page} />
       </main>
       <DialogOutlet />

@@ -6,7 +6,6 @@ import { href, route } from "../lib/router";
 import { Options } from "../ui/fields";
 import { Icon, IconButton, Logo } from "../ui/Icon";
 import { Name } from "../ui/text";
-import { toastError } from "../ui/toast";
 import { NAVIGATION } from "./routes";
 
 export function Sidebar() {
@@ -61,7 +60,7 @@ export function Sidebar() {
             ]}
           />
         </select>
-        <IconButton icon="logout" label="Log out" onClick={() => logOut().catch(toastError)} />
+        <IconButton icon="logout" label="Log out" onClick={logOut} />
       </div>
     </nav>
   );

@@ -113,9 +113,13 @@ export function TableEditor({ label, name, initial = {}, suggestions = [] }: Pro
   );
 }
 
-/** Returns the table of the editor called `name`. Throws if a value does not fit its type. */
+/** Returns the table of the editor called `name`. Throws if a key is repeated or a value has another type. */
 export function readTable(values: Values, name: string): Table {
   const entries: Entry[] = JSON.parse(values.text(name));
+  const keys = entries.map(({ key }) => key);
+  const repeated = keys.find((key, index) => keys.indexOf(key) < index);
+  if (repeated)
+    throw new Error(`"${repeated}" is given twice. For several values, use a JSON list.`);
   return Object.fromEntries(entries.map((entry) => [entry.key, parseValue(entry)]));
 }
 

@@ -37,7 +37,7 @@ export interface DialogProps extends Omit<FormProps, "onCancel"> {
   title: string;
   /** The toast after success. */
   done?: string;
-  /** If this returns an element, the dialog stays open to show it as the outcome. */
+  /** The dialog stays open to show an element that this returns. A string replaces the toast. */
   onSubmit: (values: Values) => Promise<unknown>;
 }
 
@@ -50,7 +50,8 @@ export function FormDialog({ title, done, onSubmit, ...form }: DialogProps) {
   const submit = async (values: Values) => {
     const result = await onSubmit(values);
     refreshAll();
-    if (done) toast(done);
+    if (typeof result === "string") toast(result, "warn");
+    else if (done) toast(done);
     if (isValidElement(result)) setOutcome(result);
     else close();
   };

@@ -54,6 +54,17 @@ export function Input(props: Labelled & JSX.IntrinsicElements["input"]) {
   );
 }
 
+/** The name of a new object. With a space at either end, it would look like another name. */
+export const NameInput = () => (
+  <Input
+    label="Name"
+    name="name"
+    required
+    pattern="\S(.*\S)?"
+    title="A name must not begin or end with a space."
+  />
+);
+
 export function TextArea(props: Labelled) {
   return (
     <Field {...props}>

@@ -5,7 +5,7 @@ import { href } from "../lib/router";
 /** Untrusted text, as a link if `to` is given. It cannot affect the direction of its surroundings. */
 export function Name({ of, to }: { of: string | null | undefined; to?: string }) {
   if (!of) return <span class="muted">{MISSING}</span>;
-  const text = visible(of);
+  const text = visible(of).replace(/^ +| +$/g, (spaces) => "␣".repeat(spaces.length));
   const name = (
     <bdi class="name" title={text.length > 30 ? text : undefined}>
       {text}
