@@ -116,7 +116,8 @@ esac
 LEVERET_DATA_DIR=${LEVERET_DATA_DIR:-$(select_data_dir "$configured")}
 export LEVERET_DATA_DIR
 # With a cookie, this lets other containers run join_cluster against this one.
-export RABBITMQ_DIST_PORT="${RABBITMQ_DIST_PORT:-25672}"
+grep -qs '^[^#]*DIST_PORT=' "${RABBITMQ_CONF_ENV_FILE:-/etc/rabbitmq/rabbitmq-env.conf}" ||
+  export RABBITMQ_DIST_PORT="${RABBITMQ_DIST_PORT:-25672}"
 marker=$LEVERET_DATA_DIR/.image-defaults
 select_config
 

@@ -612,6 +612,11 @@ fn importing_the_default_password_does_not_choose_it() {
     let chosen = serde_json::json!({"password": "guest", "tags": "administrator"});
     assert_eq!(api.put("users/guest", &chosen).status, 204);
     assert_eq!(remote().status, 200);
+
+    let changed = serde_json::json!({"password": "other", "tags": "administrator"});
+    assert_eq!(api.put("users/guest", &changed).status, 204);
+    assert_eq!(api.login("guest", "other").post("definitions", &export).status, 204);
+    assert!(remote().reason().contains("default password"));
 }
 
 /// Returns a non-loopback address of this machine, without sending a packet.

@@ -56,8 +56,7 @@ use metadata::access::{Access, LoginRefusal};
 use metadata::command::Command;
 use metadata::limits::Limits;
 use metadata::objects::queue::Queue;
-use metadata::objects::user::HashingAlgorithm;
-use metadata::objects::user::User;
+use metadata::objects::user::{HashingAlgorithm, User};
 use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::address::{ClientAddress, qualified_node_name};
@@ -155,13 +154,14 @@ impl AdminBackend {
         }
         let is_default = |user: &User| password::verify(user, auth::config::DEFAULT_PASSWORD);
         if let Command::PutUser(new) = &mut command
-            && let Some(old) = self.node.router.state().user(&new.name)
-            && old.has_first_password()
-            && is_default(old)
             && is_default(new)
         {
-            new.password_hash.clone_from(&old.password_hash);
-            new.hashing_algorithm = old.hashing_algorithm;
+            let old =
+                self.node.router.state().user(&new.name).filter(|old| is_default(old)).cloned();
+            (new.password_hash, new.hashing_algorithm) = match old {
+                Some(old) => (old.password_hash.clone(), old.hashing_algorithm),
+                None => (User::IMPORTED_DEFAULT_HASH.to_owned(), HashingAlgorithm::Sha256),
+            };
         }
         command
     }

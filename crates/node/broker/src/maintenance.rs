@@ -109,8 +109,7 @@ pub(crate) async fn drain(node: &Node) -> Result<DrainReport, Refusal> {
 /// cluster that it should have joined.
 pub(crate) async fn revive(node: &Node) -> Result<(), Refusal> {
     *node.refused_join.lock() = None;
-    if reset::is_pending(&node.config) {
-        reset::restart(node);
+    if reset::restart_if_pending(node)? {
         return Ok(());
     }
     crate::second_cluster::overrule(node).await?;

@@ -6,18 +6,22 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use admin_api::stats_query::StatsQuery;
 use config::{Config, MIN_SECRET_LEN};
 use journal::{atomic_file, disk};
 use metadata::refusal::Refusal;
 use model::address::{Peer, short_node_name};
+use runtime::net::TcpStream;
+use tokio::time::timeout;
 
 use crate::admin::report::node_report;
 use crate::maintenance;
 use crate::node::Node;
 
 const FILE_NAME: &str = "reset";
+const SEED_TIMEOUT: Duration = Duration::from_secs(5);
 /// The names that a node creates, also with `.copy`. Other files in its directory are not its own.
 const OWN_FILES: &str = "ballast boot-positions clock downtime identity join journal journal-losses \
     journals marks metadata moving-queues peer-positions positions second-cluster";
@@ -61,6 +65,12 @@ async fn try_request(node: &Node, seed: Option<&str>, force: bool) -> Result<(),
     // The second check sees what clients have published until the drain.
     let is_agreed = force || is_pending(config);
     check_empty(node, is_agreed).await?;
+    // A mistyped seed must not cost the definitions.
+    if let Some(address) = seed.as_ref().filter(|_| !is_agreed).map(|it| it.address.to_string())
+        && !matches!(timeout(SEED_TIMEOUT, TcpStream::connect(&address)).await, Ok(Ok(_)))
+    {
+        return Err(Refusal::precondition(format!("no node listens on {address}")));
+    }
     if !is_joining {
         maintenance::drain(node).await?;
     }
@@ -134,11 +144,23 @@ pub(crate) fn is_joining(node: &Node) -> bool {
         && cluster::identity::read(dir).is_ok_and(|it| it.is_some_and(|it| !it.formed))
 }
 
-pub(crate) fn is_pending(config: &Config) -> bool {
+/// Restarts a node that has been reset, and returns whether it does. If another node has joined it
+/// since, the reset is cancelled.
+pub(crate) fn restart_if_pending(node: &Node) -> Result<bool, Refusal> {
+    if is_pending(&node.config) && !node.router.state().is_only_node(node.cluster.local.node) {
+        tracing::warn!("cancelling the reset, because another node has joined this one");
+        let (disk, dir) = (disk::current(), &node.config.data_dir);
+        let removed = disk.remove(&dir.join(FILE_NAME)).and_then(|()| disk.sync_dir(dir));
+        removed.map_err(|it| Refusal::unavailable(format!("failed to cancel the reset: {it}")))?;
+    }
+    Ok(is_pending(&node.config).then(|| restart(node)).is_some())
+}
+
+fn is_pending(config: &Config) -> bool {
     disk::current().exists(&config.data_dir.join(FILE_NAME))
 }
 
-pub(crate) fn restart(node: &Node) {
+fn restart(node: &Node) {
     node.restarts.store(true, Ordering::Release);
     node.has_started.store(false, Ordering::Release);
     node.shutdown_requested.notify_one();

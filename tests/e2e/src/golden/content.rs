@@ -217,8 +217,13 @@ pub(super) fn verify_definitions(cluster: &Cluster, export: &Value) {
             // A restore keeps the cluster ID of its target.
             let objects = objects.as_array().into_iter().flatten();
             for object in objects.filter(|object| object["name"] != "internal_cluster_id") {
+                // A restore also keeps the target's hash of the default password.
+                let mut object = object.clone();
+                if section == "users" && object["name"] == "guest" {
+                    object.as_object_mut().expect("user").remove("password_hash");
+                }
                 let found = actual[section].as_array().expect("list of objects");
-                let is_present = found.iter().any(|candidate| includes(candidate, object));
+                let is_present = found.iter().any(|candidate| includes(candidate, &object));
                 assert!(is_present, "n{node} lacks {object} in {section}: {found:?}");
             }
         }

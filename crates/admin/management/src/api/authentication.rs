@@ -104,19 +104,19 @@ async fn login(
 
 /// Ends the login session on all nodes, and clears its cookie.
 ///
-/// If the status is 503, the cookie is cleared too, but a copy of it stays valid.
+/// If the status is 503, the session stays valid, and the request can be repeated.
 #[utoipa::path(delete, path = "/login", responses((status = 204)))]
-async fn logout(State(api): State<Api>, parts: Parts) -> (SetCookie, ApiResult) {
+async fn logout(State(api): State<Api>, parts: Parts) -> ApiResult<(SetCookie, ApiResponse)> {
     let (state, cookie) = (api.node.state(), set_cookie(&api, &parts, "", Duration::ZERO));
     let found = api.session_key.verify(&state, &parts.headers, Duration::MAX, now_ms());
     let commands = found.map(|(session, issued)| session.log_out(&state, issued, now_ms()));
     for (index, command) in commands.into_iter().flatten().enumerate() {
         // Another node may have deleted an old record already.
         if let (0, Err(refusal)) = (index, api.node.submit_imported(command, INTERNAL_USER).await) {
-            return (cookie, Err(refusal.into()));
+            return Err(refusal.into());
         }
     }
-    (cookie, Ok(ApiResponse::NoContent))
+    Ok((cookie, ApiResponse::NoContent))
 }
 
 fn set_cookie(api: &Api, request: &Parts, token: &str, max_age: Duration) -> SetCookie {

@@ -342,12 +342,14 @@ impl ImportPlan {
             if let Err(refusal) = result {
                 let (object, reason) = (command.object_name(), refusal.text);
                 let tolerated = skipped_refusals(&node.state(), command, &dead_lettering);
+                let is_limit = matches!(command, Command::PutTopicPermission(_));
+                let may_skip = |kind| !is_atomic && (!is_limit || kind == RefusalKind::NotFound);
                 match refusal.kind {
                     RefusalKind::Unavailable => {
                         let reason = format!("the import stopped at {object}: {reason}");
                         return Err(ApiError::unavailable(reason + "; repeat it to continue"));
                     }
-                    kind if (skips_invalid && !is_atomic) || tolerated.contains(&kind) => {
+                    kind if (skips_invalid && may_skip(kind)) || tolerated.contains(&kind) => {
                         skipped.push(skip(object, reason));
                     }
                     _ => return Err(ApiError::bad_request(format!("{object}: {reason}"))),
@@ -489,7 +491,8 @@ pub fn plan_import(
                 };
                 plan.reserved.push(skip(object, reason));
             } else if let Err(error) = add_entry(&mut plan, state, *section, entry, vhost, user) {
-                if !skips_invalid {
+                // Without its topic permission, a user would have all routing keys.
+                if !skips_invalid || matches!(section, Section::TopicPermissions) {
                     return Err(ApiError::bad_request(format!("{object}: {}", error.reason)));
                 }
                 plan.commands.truncate(command_count);

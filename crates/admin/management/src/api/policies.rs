@@ -100,11 +100,9 @@ async fn authorize(
         return Ok(());
     }
     let (state, access) = (&cx.state, cx.user.access(&cx.state, vhost).await?);
-    let has_mqtt = cx.node.stats().listeners.iter().any(|it| it.protocol.contains("mqtt"))
-        || state.queues(vhost).any(|it| model::mqtt::is_subscription_queue(&it.name));
     let check = |access: &metadata::access::Access| {
         for policy in new.into_iter().chain(state.policy(vhost, name)) {
-            access.check_policy_scope(state, policy, has_mqtt)?;
+            access.check_policy_scope(state, policy)?;
         }
         new.map_or(Ok(()), |new| access.check_policy_targets(state, &new.definition))
     };

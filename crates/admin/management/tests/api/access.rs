@@ -298,3 +298,19 @@ async fn topic_permission_that_overlaps_with_that_of_a_namesake_is_refused() {
         assert_eq!(response.status, status, "{user}");
     }
 }
+
+#[tokio::test]
+async fn import_never_grants_access_without_its_topic_permission() {
+    let api = test_api();
+    api.create_user("device", "", false).await;
+    for topic in [json!({"write": "(", "read": ""}), json!({"write": ""})] {
+        let mut topic = topic;
+        (topic["user"], topic["vhost"], topic["exchange"]) =
+            ("device".into(), "/".into(), "amq.topic".into());
+        let all =
+            json!({"user": "device", "vhost": "/", "configure": "", "write": ".*", "read": ".*"});
+        let file = json!({"topic_permissions": [topic], "permissions": [all]});
+        assert_eq!(api.post("definitions?skip_invalid=true", file).await.status, 400);
+        assert_eq!(api.get("permissions/%2F/device").await.status, 404);
+    }
+}

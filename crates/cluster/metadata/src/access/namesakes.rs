@@ -40,9 +40,9 @@ impl State {
         };
         let is_owner = |user: &&str| owners(all, &new.exchange, user).next() == Some(user);
         let tails = [&new.write, &new.read].map(|it| it.split("{username}").skip(1));
-        let separators = tails.into_iter().flatten().filter_map(|tail| {
-            let next = tail.trim_start_matches(['\\', '(', '[']).chars().next();
-            next.filter(|it| !"$|)".contains(*it))
+        let separators = tails.into_iter().flatten().flat_map(|tail| {
+            let tail = tail.strip_suffix(".*").filter(|it| !it.is_empty()).unwrap_or(tail);
+            tail.chars().take_while(|it| !it.is_alphanumeric()).filter(|it| ".-_/:@".contains(*it))
         });
         for separator in separators.filter(|_| !is_owner(&&*new.user)) {
             let longer = format!("{}{separator}", new.user);

@@ -14,27 +14,12 @@ use crate::state::State;
 /// Stands for the rest of a name, with the usual separators and a letter that no permission spells out.
 const ANY_END: &str = "\u{2026}.-_/:\u{2026}";
 
+/// The starts of the names of queues that belong to one user, whatever the permissions are.
+const PRIVATE_PREFIXES: [&str; 2] = [SESSION_QUEUE_PREFIX, "amq.gen-"];
+
 impl Access {
     /// Checks that the user may configure and read everything that `policy` can match, now or later.
-    /// `has_mqtt` says whether the queues of other users' MQTT sessions may be among that.
-    pub fn check_policy_scope(&self, state: &State, policy: &Policy, has_mqtt: bool) -> Result {
-        let samples = sample_names(&policy.pattern);
-        // An external backend would be asked about each existing name.
-        let pattern = self.permission.as_ref().and_then(|_| Matcher::pattern(&policy.pattern).ok());
-        let is_matched = |name: &&str| pattern.as_ref().is_some_and(|it| it.matches(name));
-        let queues = state.queues(&self.vhost).filter(|it| policy.covers_queue(it.kind, &it.name));
-        let queues = queues.map(|it| &*it.name).filter(is_matched);
-        let exchanges = state.exchanges(&self.vhost).filter(|_| policy.apply_to.covers_exchanges());
-        let exchanges =
-            exchanges.map(|it| &*it.name).filter(|it| !it.is_empty()).filter(is_matched);
-        let sampled = |is_covered: bool| samples.iter().filter(move |_| is_covered).map(|it| &**it);
-        let own =
-            self.permission.as_ref().map(|it| [&it.permission.configure, &it.permission.read]);
-        let is_own =
-            own.is_some_and(|own| own.iter().all(|it| **it == policy.pattern && !it.is_empty()));
-        let has_queues = policy.apply_to != ApplyTo::Exchanges;
-        let queues = queues.chain(sampled(has_queues)).map(Resource::Queue);
-        let exchanges = exchanges.chain(sampled(policy.apply_to.covers_exchanges()));
+    pub fn check_policy_scope(&self, state: &State, policy: &Policy) -> Result {
         let refuse = |reason: &str| {
             Refusal::access_refused(format!(
                 "policy '{}' can match objects that user '{}' may not use: {reason}; begin the \
@@ -42,22 +27,43 @@ impl Access {
                 policy.name, self.user.name
             ))
         };
-        for resource in queues.chain(exchanges.map(Resource::Exchange)).filter(|_| !is_own) {
-            for right in [Right::Configure, Right::Read] {
-                self.check(right, resource)
-                    .map_err(|refusal| refuse(&refusal.text.replace(ANY_END, "*")))?;
-            }
-        }
-        let reaches_sessions = sampled(has_mqtt && has_queues).any(|name| {
-            name.starts_with(SESSION_QUEUE_PREFIX)
-                || name.strip_suffix(ANY_END).is_some_and(|it| SESSION_QUEUE_PREFIX.starts_with(it))
-        });
+        let mut names = sample_names(&policy.pattern);
+        let is_private = |name: &String| {
+            let can_begin =
+                |it: &str| name.strip_suffix(ANY_END).is_some_and(|n| it.starts_with(n));
+            PRIVATE_PREFIXES.into_iter().any(|it| name.starts_with(it) || can_begin(it))
+        };
         let redirects = policy.definition.keys().any(|key| key.starts_with("dead-letter-"));
-        let names_exclusive = sampled(has_queues).any(|name| name.starts_with("amq"));
-        if (reaches_sessions || names_exclusive) && redirects {
-            return Err(refuse(
-                "it would redirect the messages of MQTT sessions or exclusive queues",
-            ));
+        if redirects && names.iter().any(is_private) {
+            return Err(refuse("it would redirect exclusive queues or MQTT sessions"));
+        }
+        // An external backend would be asked about each existing name.
+        if let (Some(own), Ok(pattern)) = (&self.permission, Matcher::pattern(&policy.pattern)) {
+            let own = [&own.permission.configure, &own.permission.read];
+            if own.iter().all(|it| **it == policy.pattern && !it.is_empty()) {
+                return Ok(());
+            }
+            let queues =
+                state.queues(&self.vhost).filter(|it| policy.covers_queue(it.kind, &it.name));
+            let exchanges =
+                state.exchanges(&self.vhost).filter(|_| policy.apply_to.covers_exchanges());
+            let existing = queues.map(|it| &it.name).chain(exchanges.map(|it| &it.name));
+            let exclusions = own.into_iter().filter(|it| it.contains("(?!"));
+            let excluded = exclusions.flat_map(|it| sample_names(&it.replace("(?!", "(?:")));
+            let others =
+                existing.filter(|it| !it.is_empty()).map(ToString::to_string).chain(excluded);
+            names.extend(others.filter(|name| pattern.matches(name)));
+        }
+        let queues = names
+            .iter()
+            .filter(|_| policy.apply_to != ApplyTo::Exchanges)
+            .map(|it| Resource::Queue(it));
+        let exchanges = names.iter().filter(|_| policy.apply_to.covers_exchanges());
+        let resources = queues.chain(exchanges.map(|it| Resource::Exchange(it)));
+        for (resource, right) in
+            resources.flat_map(|it| [(it, Right::Configure), (it, Right::Read)])
+        {
+            self.check(right, resource).map_err(|it| refuse(&it.text.replace(ANY_END, "*")))?;
         }
         Ok(())
     }

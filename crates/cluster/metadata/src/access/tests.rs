@@ -280,7 +280,10 @@ fn new_permission_must_not_overlap_with_a_shorter_or_longer_name() {
         (r"^d\.{username}\.", "john", "john.doe", false),
         (r"^d\.{username}\.", "john.doe", "john", false),
         (r"^d\.{username}(\..*)?$", "john", "john.doe", false),
-        ("^{username}-", "a", "a-b", false),
+        (r"^d\.{username}($|\.)", "john", "john.doe", false),
+        (r"^d\.{username}[/.]", "john", "john.doe", false),
+        ("^{username}-.*", "a", "a-b", false),
+        ("^{username}-.*", "a", "a.b", true),
         (r"^d\.{username}\.", "sensor1", "sensor10", true),
         (r"^d\.{username}\.", "a.b", "a.c", true),
         (r"^d\.{username}$", "john", "john.doe", true),
@@ -300,27 +303,28 @@ fn policy_must_not_match_present_or_future_objects_of_others() {
     state.add_user("all", ".*", ".*", ".*");
     state.apply(Command::DeclareQueue(queue("team-secret"))).unwrap();
     let (limit, redirect) = (json!({"max-length": 1}), json!({"dead-letter-exchange": "x"}));
-    for (user, pattern, definition, has_mqtt, is_allowed) in [
-        ("team", "^team-a", &redirect, true, true),
-        ("team", r"^team-(a|b)\..*$", &limit, false, true),
-        ("team", "^team-", &limit, false, false),
-        ("team", "team-a", &limit, false, false),
-        ("team", "^team-a|^payroll$", &limit, false, false),
-        ("team", "^(?=x)team-a|payroll", &limit, false, false),
-        ("team", "(?i)^team-a", &limit, false, false),
-        ("team", "^team-a.*", &limit, false, true),
-        ("word", r"^app\.", &limit, false, false),
-        ("word", r"^app\.[^.]+$", &limit, false, true),
-        ("all", r"^amq\.gen-", &redirect, false, false),
-        ("all", ".*", &redirect, false, true),
-        ("all", ".*", &limit, true, true),
-        ("all", "^orders", &redirect, true, true),
-        ("all", ".*", &redirect, true, false),
-        ("all", "^mqtt-subscription-victimqos1$", &redirect, true, false),
+    state.add_user("most", "^(?!billing-).*", "", "^(?!billing-).*");
+    for (user, pattern, definition, is_allowed) in [
+        ("team", "^team-a", &redirect, true),
+        ("team", r"^team-(a|b)\..*$", &limit, true),
+        ("team", "^team-", &limit, false),
+        ("team", "team-a", &limit, false),
+        ("team", "^team-a|^payroll$", &limit, false),
+        ("team", "^(?=x)team-a|payroll", &limit, false),
+        ("team", "(?i)^team-a", &limit, false),
+        ("word", r"^app\.", &limit, false),
+        ("word", r"^app\.[^.]+$", &limit, true),
+        ("most", "^orders", &redirect, true),
+        ("most", "^b", &limit, false),
+        ("all", ".*", &limit, true),
+        ("all", "^amqp-orders", &redirect, true),
+        ("all", ".*", &redirect, false),
+        ("all", r"^amq\.gen-", &redirect, false),
+        ("all", "^mqtt-subscription-victimqos1$", &redirect, false),
     ] {
         let (access, policy) =
             (state.access(user, "/").unwrap(), policy("p", pattern, 0, definition.clone()));
-        let result = access.check_policy_scope(&state, &policy, has_mqtt);
+        let result = access.check_policy_scope(&state, &policy);
         assert_eq!(result.is_ok(), is_allowed, "{user} {pattern}");
     }
 }

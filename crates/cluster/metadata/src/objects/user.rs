@@ -26,10 +26,14 @@ impl User {
     /// The incarnation of a user whom a backend other than the metadata authorises.
     pub const EXTERNAL_INCARNATION: u64 = 0;
 
-    /// Whether the first boot may have created this user, and the password has not changed since.
-    /// Only the default virtual host can have an earlier incarnation.
+    /// The default password with a salt of zeros, which marks it as imported rather than chosen.
+    pub const IMPORTED_DEFAULT_HASH: &str = "AAAAAPEoQ8a3jY6DABRiJzkoKooQbXiBp2iGLke7d+FVKzJx";
+
+    /// Whether the password may be that of a first boot, here or in the source of an import. Only
+    /// the default virtual host can have an earlier incarnation than the first user.
     pub fn has_first_password(&self) -> bool {
-        self.incarnation <= 2 && self.password_changes == 0
+        (self.incarnation <= 2 && self.password_changes == 0)
+            || self.password_hash == Self::IMPORTED_DEFAULT_HASH
     }
 
     /// Whether the user has exactly this tag. Tags implied by other tags do not count.

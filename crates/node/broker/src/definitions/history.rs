@@ -147,7 +147,8 @@ fn fingerprints_by_identity(body: &JsonObject) -> BTreeMap<String, String> {
         };
         add(section, object);
         if section == "users" {
-            add(PASSWORD, &json!([object["name"], object["password"], object["password_hash"]]));
+            let keys = ["name", "password", "password_hash", "hashing_algorithm"];
+            add(PASSWORD, &json!(keys.map(|key| &object[key])));
         }
     }
     all

@@ -172,7 +172,7 @@ fn thresholds_use_the_units_of_rabbitmq() {
     }
     assert_sets("runtime_parameters.limits.shovel = 0", &[("limits.shovels_per_vhost", "0")]);
     assert_refused("disk_free_limit.absolute = 1.5GB", "is not a size");
-    assert_refused("vm_memory_high_watermark.relative = 60", "memory.limit");
+    assert_refused("vm_memory_high_watermark.relative = 60", "60 is not a fraction");
 }
 
 #[test]
