@@ -648,8 +648,7 @@ fn rabbitmq_commands_join_an_empty_node_and_keep_a_refused_one_out_of_service() 
     cluster.await_depth(1, "local", 1);
 
     assert_eq!(run(&["purge_queue", "local"]).code, 0);
-    let closed = format!("n0@127.0.0.1:{}", e2e::node::free_port());
-    assert!(run(&["join_cluster", &closed]).error.contains("no node listens"));
+    assert!(run(&["join_cluster", &seed]).error.contains("run reset first"));
     assert_eq!(api.post("exchanges/%2F/amq.default/publish", &message).status, 200);
     for command in ["stop_app", "force_reset", "start_app"] {
         assert_eq!(run(&[command]).error, "", "{command}");

@@ -92,8 +92,13 @@ fn restart_imports_only_the_definitions_that_have_changed() {
         node.start_for("ops", "new");
     }
     assert_eq!(api.get_json("bindings/%2F/e/amq.topic/q/late")[0]["routing_key"], "k");
-    node.set("definitions.skip_if_unchanged", "false");
+    let limit = json!({"user": "opps", "vhost": "/", "exchange": "x", "write": "", "read": ""});
+    write(etc.path(), "3-limits", json!({"topic_permissions": [limit]}));
     node.stop();
+    node.spawn();
+    assert_startup_fails(&mut node, "opps");
+    write(etc.path(), "3-limits", json!({}));
+    node.set("definitions.skip_if_unchanged", "false");
     node.start_for("ops", "pw");
     assert_eq!(api.login("ops", "pw").get("queues/%2F/q").status, 200);
 

@@ -6,22 +6,18 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use admin_api::stats_query::StatsQuery;
 use config::{Config, MIN_SECRET_LEN};
 use journal::{atomic_file, disk};
 use metadata::refusal::Refusal;
 use model::address::{Peer, short_node_name};
-use runtime::net::TcpStream;
-use tokio::time::timeout;
 
 use crate::admin::report::node_report;
 use crate::maintenance;
 use crate::node::Node;
 
 const FILE_NAME: &str = "reset";
-const SEED_TIMEOUT: Duration = Duration::from_secs(5);
 /// The names that a node creates, also with `.copy`. Other files in its directory are not its own.
 const OWN_FILES: &str = "ballast boot-positions clock downtime identity join journal journal-losses \
     journals marks metadata moving-queues peer-positions positions second-cluster";
@@ -65,11 +61,13 @@ async fn try_request(node: &Node, seed: Option<&str>, force: bool) -> Result<(),
     // The second check sees what clients have published until the drain.
     let is_agreed = force || is_pending(config);
     check_empty(node, is_agreed).await?;
-    // A mistyped seed must not cost the definitions.
-    if let Some(address) = seed.as_ref().filter(|_| !is_agreed).map(|it| it.address.to_string())
-        && !matches!(timeout(SEED_TIMEOUT, TcpStream::connect(&address)).await, Ok(Ok(_)))
-    {
-        return Err(Refusal::precondition(format!("no node listens on {address}")));
+    // The seed may still refuse the node, after its definitions have been deleted.
+    let is_used = state.all_queues().next().is_some()
+        || state.users().count().max(state.vhosts().count()) > 1;
+    if seed.is_some() && !is_agreed && is_used {
+        return Err(Refusal::precondition(
+            "joining deletes this node's queues, users and virtual hosts; run reset first",
+        ));
     }
     if !is_joining {
         maintenance::drain(node).await?;

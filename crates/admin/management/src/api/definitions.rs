@@ -28,6 +28,7 @@ use admin_api::{AdminApi, from_json, version};
 use axum::http::{HeaderMap, StatusCode, header};
 use futures_util::future::BoxFuture;
 use memchr::memmem;
+use metadata::boot::INTERNAL_USER;
 use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers};
 use metadata::limits::Limits;
 use metadata::object_name::ObjectName;
@@ -343,13 +344,15 @@ impl ImportPlan {
                 let (object, reason) = (command.object_name(), refusal.text);
                 let tolerated = skipped_refusals(&node.state(), command, &dead_lettering);
                 let is_limit = matches!(command, Command::PutTopicPermission(_));
-                let may_skip = |kind| !is_atomic && (!is_limit || kind == RefusalKind::NotFound);
+                // Nobody sees what a start skips, and a misspelt name leaves a user without limits.
+                let is_seen = user != INTERNAL_USER && refusal.kind == RefusalKind::NotFound;
+                let may_skip = !is_atomic && (!is_limit || is_seen);
                 match refusal.kind {
                     RefusalKind::Unavailable => {
                         let reason = format!("the import stopped at {object}: {reason}");
                         return Err(ApiError::unavailable(reason + "; repeat it to continue"));
                     }
-                    kind if (skips_invalid && may_skip(kind)) || tolerated.contains(&kind) => {
+                    kind if (skips_invalid && may_skip) || tolerated.contains(&kind) => {
                         skipped.push(skip(object, reason));
                     }
                     _ => return Err(ApiError::bad_request(format!("{object}: {reason}"))),

@@ -6,6 +6,7 @@ use regex_syntax::hir::literal::Extractor;
 use serde_json::{Map, Value};
 
 use super::{Access, Resource, Right};
+use crate::arguments;
 use crate::objects::policy::{ApplyTo, Policy};
 use crate::pattern::Matcher;
 use crate::refusal::{Refusal, Result};
@@ -37,17 +38,23 @@ impl Access {
         if redirects && names.iter().any(is_private) {
             return Err(refuse("it would redirect exclusive queues or MQTT sessions"));
         }
+        let pattern = Matcher::pattern(&policy.pattern).ok();
+        let queues =
+            || state.queues(&self.vhost).filter(|it| policy.covers_queue(it.kind, &it.name));
+        // A policy's routing key also applies to the exchange that a queue's argument names.
+        queues()
+            .filter(|it| redirects && pattern.as_ref().is_some_and(|p| p.matches(&it.name)))
+            .filter_map(|it| arguments::string(&it.arguments, "x-dead-letter-exchange"))
+            .try_for_each(|name| self.check_exchange(Right::Write, &name))?;
         // An external backend would be asked about each existing name.
-        if let (Some(own), Ok(pattern)) = (&self.permission, Matcher::pattern(&policy.pattern)) {
+        if let (Some(own), Some(pattern)) = (&self.permission, &pattern) {
             let own = [&own.permission.configure, &own.permission.read];
             if own.iter().all(|it| **it == policy.pattern && !it.is_empty()) {
                 return Ok(());
             }
-            let queues =
-                state.queues(&self.vhost).filter(|it| policy.covers_queue(it.kind, &it.name));
             let exchanges =
                 state.exchanges(&self.vhost).filter(|_| policy.apply_to.covers_exchanges());
-            let existing = queues.map(|it| &it.name).chain(exchanges.map(|it| &it.name));
+            let existing = queues().map(|it| &it.name).chain(exchanges.map(|it| &it.name));
             let exclusions = own.into_iter().filter(|it| it.contains("(?!"));
             let excluded = exclusions.flat_map(|it| sample_names(&it.replace("(?!", "(?:")));
             let others =

@@ -304,7 +304,13 @@ fn policy_must_not_match_present_or_future_objects_of_others() {
     state.apply(Command::DeclareQueue(queue("team-secret"))).unwrap();
     let (limit, redirect) = (json!({"max-length": 1}), json!({"dead-letter-exchange": "x"}));
     state.add_user("most", "^(?!billing-).*", "", "^(?!billing-).*");
+    let arguments = table([("x-dead-letter-exchange", text(""))]);
+    state.apply(Command::DeclareQueue(DeclareQueue { arguments, ..queue("team-dl") })).unwrap();
+    let key = json!({"dead-letter-routing-key": "victim"});
     for (user, pattern, definition, is_allowed) in [
+        ("team", "^team-dl$", &key, false),
+        ("team", "^team-dl$", &limit, true),
+        ("all", "^team-dl$", &key, true),
         ("team", "^team-a", &redirect, true),
         ("team", r"^team-(a|b)\..*$", &limit, true),
         ("team", "^team-", &limit, false),
