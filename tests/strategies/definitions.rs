@@ -157,6 +157,7 @@ fn bind() -> impl Strategy<Value = Command> {
 fn change_setting() -> impl Strategy<Value = Command> {
     let entry = select(vec![("max-length", json!(5)), ("x-journal", json!("missing"))]);
     let policy = (vhost(), name(), entry).prop_map(|(vhost, name, (key, value))| Policy {
+        owner: None,
         vhost,
         name,
         pattern: ".*".into(),

@@ -75,6 +75,7 @@ fn probes_and_hooks_follow_the_life_of_a_node() {
         expect_exit(&mut command(&node, line), 0);
     }
     expect_exit(&mut command(&node, "leveretctl check_running"), 69);
+    assert_eq!(Api::new(node.http).get("aliveness-test/%2F").status, 503);
     let json = |line: &str| {
         serde_json::from_str::<serde_json::Value>(&ctl(&node, &format!("--formatter json {line}")))
             .unwrap()

@@ -654,6 +654,8 @@ fn rabbitmq_commands_join_an_empty_node_and_keep_a_refused_one_out_of_service() 
         assert_eq!(run(&[command]).error, "", "{command}");
     }
     assert_eq!(api.get("queues/%2F/local").status, 404);
+    assert_eq!(run(&["set_policy", "p", "^a", r#"{"max-length":1}"#]).code, 0);
+    assert!(run(&["join_cluster", &seed]).error.contains("run reset first"));
 
     assert_eq!(cluster.api(0).put("queues/%2F/shared", &json!({"durable": true})).status, 201);
     assert_eq!([run(&["stop_app"]).code, run(&["reset"]).code], [0, 0]);

@@ -468,8 +468,8 @@ fn minority_refuses_logins_and_metadata_changes_and_catches_up() {
     assert_eq!(cluster.api(2).login("u", "u").get("queues/%2F/q/messages").status, 503);
     assert_eq!(cluster.api(2).get("users").status, 503);
     assert_eq!(cluster.api(2).post("nodes/leveret@n2/shutdown", &json!({})).status, 503);
-    for command in ["status", "cluster_status", "list_queues"] {
-        let output = leveretctl(&cluster.api(2), &[command]);
+    for command in [&["status"][..], &["cluster_status"], &["list_queues", "name", "state"]] {
+        let output = leveretctl(&cluster.api(2), command);
         assert_eq!(output.code, 0, "{output:?}");
     }
     let socket = cluster.node(2).directory.join("control.sock");
@@ -576,6 +576,10 @@ fn queues_of_a_silent_node_are_not_deleted() {
             let error = client.delete_queue(1, queue).unwrap_err();
             format!("{error:?}").contains("may still be running on node 'n0'")
         });
+    }
+    for command in [&["list_queues"][..], &["close_all_user_connections", "guest", "test"]] {
+        let output = leveretctl(&cluster.api(1), command);
+        assert_eq!(output.code, 3, "{output:?}");
     }
     cluster.rejoin(0);
     cluster.await_depth(1, "classic", 1);

@@ -5,7 +5,7 @@ use ureq::http::Method;
 use crate::cli::ConnectionCommand;
 use crate::client::{Client, error_for_status, path};
 use crate::columns::Columns;
-use crate::exit::Result;
+use crate::exit::{CommandError, Result};
 use crate::run::CommandContext;
 use crate::{columns, list};
 
@@ -53,5 +53,9 @@ fn list_protocol(
 }
 
 fn close(client: &Client, path: &str, reason: &str) -> Result<()> {
-    error_for_status(client.send(Method::DELETE, path, None, &[("x-reason", reason)])?).map(drop)
+    let response = client.send(Method::DELETE, path, None, &[("x-reason", reason)])?;
+    error_for_status(response).map(drop).map_err(|error| match client.nodes_missing.get() {
+        Some(_) => CommandError::incomplete(error.reason),
+        None => error,
+    })
 }

@@ -100,6 +100,7 @@ fn set_policy(
         definition: parse_json(definition)?,
         apply_to,
         priority: *priority,
+        owner: None,
     };
     let path = path!("{}/{}/{}", endpoint, cx.arguments.vhost, name);
     loss.send(cx, &info, (Method::PUT, path, Some(&json!(body)))).map(drop)

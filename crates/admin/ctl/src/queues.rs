@@ -224,5 +224,11 @@ fn list_queues(
 ) -> Result<()> {
     let mut queues = list::fetch_in_vhost(cx, "queues", path!("queues/{}", cx.arguments.vhost))?;
     queues.retain(is_selected);
-    list::print(cx, &queues, requested, &columns::QUEUES)
+    list::print(cx, &queues, requested, &columns::QUEUES)?;
+    let is_count = |name: &String| name.contains("message") || name.contains("consumers");
+    let down = queues.iter().filter(|queue| list::is_unavailable(queue)).count();
+    if down > 0 && (requested.is_empty() || requested.iter().any(is_count)) {
+        return Err(CommandError::incomplete(format!("{down} queues are down and have no counts")));
+    }
+    Ok(())
 }

@@ -141,6 +141,7 @@ mod tests {
         let allowance = DeclarationAllowance::new(Arc::clone(&alarms), 0);
         let policy = |vhost: &str, name: &str, limit: u64| {
             Command::PutPolicy(Policy {
+                owner: None,
                 vhost: vhost.into(),
                 name: name.into(),
                 pattern: ".*".into(),

@@ -288,7 +288,7 @@ fn resolve_settings(
     let empty = Map::new();
     let [regular, operator] =
         [policy, operator_policy].map(|policy| policy.map_or(&empty, |policy| &policy.definition));
-    let mut definition = regular.clone();
+    let mut definition = policy.map(|policy| policy.definition_for(queue)).unwrap_or_default();
     merge_operator_policy(&mut definition, operator);
     let number = |argument: &str, key: &str| {
         let argument = arguments::integer(arguments, argument);
@@ -379,6 +379,7 @@ mod tests {
             definition,
             priority: 0,
             apply_to: ApplyTo::QuorumQueues,
+            owner: None,
         }
     }
 

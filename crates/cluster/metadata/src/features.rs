@@ -19,6 +19,11 @@ pub(crate) struct Feature {
 /// The features above the initial version, newest first.
 const FEATURES: &[Feature] = &[
     Feature {
+        name: "dead letter policies of policymakers",
+        version: model::version::V2,
+        is_used_by: |command| matches!(command, Command::PutPolicy(it) if it.owner.is_some()),
+    },
+    Feature {
         name: "messages that were set aside",
         version: model::version::V2,
         is_used_by: |command| matches!(command, Command::DeclareQueue(it) if &*it.name == model::set_aside::QUEUE),

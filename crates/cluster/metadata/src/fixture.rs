@@ -121,6 +121,7 @@ pub(crate) fn policy(
         apply_to: ApplyTo::All,
         definition,
         priority,
+        owner: None,
     }
 }
 

@@ -65,6 +65,7 @@ impl VhostDefaults {
                 apply_to: group.apply_to,
                 definition: group.values.clone(),
                 priority: 0,
+                owner: None,
             });
         limits.chain(policies.map(Command::PutOperatorPolicy)).collect()
     }

@@ -418,6 +418,7 @@ mod tests {
         state.apply(Command::PutVhost(Vhost::named("/"))).unwrap();
         let before = ReconcileInputs::from_state(&state);
         let policy = Policy {
+            owner: None,
             vhost: "/".into(),
             name: "p".into(),
             pattern: ".*".into(),

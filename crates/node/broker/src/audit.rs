@@ -144,7 +144,7 @@ fn describe(state: &State, command: &Command) -> Option<String> {
 }
 
 fn describe_policy(policy: &Policy) -> String {
-    let Policy { vhost, name, pattern, apply_to, definition, priority } = policy;
+    let Policy { vhost, name, pattern, apply_to, definition, priority, .. } = policy;
     let keys: Vec<_> = definition.iter().map(|(key, value)| format!("{key:?}:{value}")).collect();
     format!(
         "policy {name:?} in vhost {vhost:?} for {} matching {pattern:?}, priority {priority}: {{{}}}",

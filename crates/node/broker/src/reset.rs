@@ -11,6 +11,7 @@ use admin_api::stats_query::StatsQuery;
 use config::{Config, MIN_SECRET_LEN};
 use journal::{atomic_file, disk};
 use metadata::refusal::Refusal;
+use metadata::state::State;
 use model::address::{Peer, short_node_name};
 
 use crate::admin::report::node_report;
@@ -61,13 +62,8 @@ async fn try_request(node: &Node, seed: Option<&str>, force: bool) -> Result<(),
     // The second check sees what clients have published until the drain.
     let is_agreed = force || is_pending(config);
     check_empty(node, is_agreed).await?;
-    // The seed may still refuse the node, after its definitions have been deleted.
-    let is_used = state.all_queues().next().is_some()
-        || state.users().count().max(state.vhosts().count()) > 1;
-    if seed.is_some() && !is_agreed && is_used {
-        return Err(Refusal::precondition(
-            "joining deletes this node's queues, users and virtual hosts; run reset first",
-        ));
+    if seed.is_some() && !is_agreed && has_definitions(&state) {
+        return Err(Refusal::precondition("joining deletes the definitions here; run reset first"));
     }
     if !is_joining {
         maintenance::drain(node).await?;
@@ -85,6 +81,18 @@ async fn try_request(node: &Node, seed: Option<&str>, force: bool) -> Result<(),
         restart(node);
     }
     Ok(())
+}
+
+/// Whether the node has more than the user, virtual host and exchanges of its first start.
+fn has_definitions(state: &State) -> bool {
+    let is_used = |vhost: &str| {
+        state.exchanges(vhost).any(|it| !it.name.is_empty() && !it.name.starts_with("amq."))
+            || state.queue_count(vhost) + state.bindings(vhost).count() > 0
+            || state.policies(vhost).chain(state.operator_policies(vhost)).next().is_some()
+            || state.parameters(vhost).next().is_some()
+    };
+    state.users().count().max(state.vhosts().count()) > 1
+        || state.vhosts().any(|vhost| is_used(&vhost.name))
 }
 
 /// Parses `NAME@ADDRESS:PORT`, or `rabbit@HOST` for a node that is named after its host.

@@ -29,6 +29,10 @@ impl RemoteQueue {
         self.proxy.spec.placement.journal()
     }
 
+    fn is_home_disk_full(&self) -> bool {
+        self.proxy.client.leader().is_some_and(|home| self.transport.is_disk_full(home.node))
+    }
+
     fn send_to_journal(&self, batch: Bytes) {
         if let Some(owner) = self.journal() {
             self.transport.send_to_journal(owner.journal, self.proxy.spec.id, batch);
@@ -104,9 +108,8 @@ impl RpcQueue for RemoteQueue {
             QueueOp::RemoteCommands { batch } => self.send_to_journal(batch),
             QueueOp::Tick => {
                 self.update_doubt(cx, false);
-                let client = &mut self.proxy.client;
-                if client.leader().is_some_and(|home| self.transport.is_disk_full(home.node)) {
-                    client.on_disk_full(cx.now);
+                if self.is_home_disk_full() {
+                    self.proxy.client.on_disk_full(cx.now);
                 }
                 self.proxy.tick(cx, &*self.transport);
             }
@@ -130,7 +133,8 @@ impl RpcQueue for RemoteQueue {
         let has_home = self.journal().is_none();
         let next_cut_off_check = self.proxy.cancel_if_cut_off(cx, MAX_CUT_OFF_TIME, has_home);
         let doubt_until = self.update_doubt(cx, false);
-        self.proxy.client.begin_flush(&mut cx.outboxes);
+        let is_disk_full = self.is_home_disk_full();
+        self.proxy.client.begin_flush(&mut cx.outboxes, is_disk_full);
         while let Some((leader, batch)) = self.proxy.client.next_batch() {
             if leader.node == self.proxy.client.local_boot().node {
                 self.send_to_journal(batch);

@@ -228,6 +228,7 @@ impl Plan {
                 apply_to: ApplyTo::Queues,
                 definition: Map::from_iter([(key.to_owned(), json!(value))]),
                 priority: 0,
+                owner: None,
             }));
             self.objects.extend(declarations);
             self.objects.push(Command::DeletePolicy { vhost: vhost.clone(), name });

@@ -344,6 +344,7 @@ fn restore_names_the_owner_of_a_shovel_unless_it_was_deleted() {
 fn restore_removes_the_operator_policies_of_a_new_target() {
     let mut target = empty_state();
     let policy = Policy {
+        owner: None,
         vhost: "/".into(),
         name: "default".into(),
         pattern: ".*".into(),

@@ -28,7 +28,6 @@ use admin_api::{AdminApi, from_json, version};
 use axum::http::{HeaderMap, StatusCode, header};
 use futures_util::future::BoxFuture;
 use memchr::memmem;
-use metadata::boot::INTERNAL_USER;
 use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers};
 use metadata::limits::Limits;
 use metadata::object_name::ObjectName;
@@ -280,6 +279,8 @@ pub struct ImportPlan {
     reserved: Skipped,
     /// Whether malformed and refused objects are skipped instead of failing the import.
     skips_invalid: bool,
+    /// Whether a client receives the list of skipped objects. At a start, they are only logged.
+    has_reader: bool,
     /// The number of commands that have been handled.
     done: Arc<AtomicUsize>,
 }
@@ -308,7 +309,7 @@ impl ImportPlan {
     }
 
     async fn submit_all(self, node: &dyn AdminApi, user: &str) -> ApiResult<Skipped> {
-        let Self { mut commands, mut skipped, reserved, skips_invalid, done, .. } =
+        let Self { mut commands, mut skipped, reserved, skips_invalid, has_reader, done, .. } =
             self.hash_passwords(node).await?;
         // What is unchanged is not submitted, so the state must be current and durable.
         node.sync_metadata().await?;
@@ -343,10 +344,11 @@ impl ImportPlan {
             if let Err(refusal) = result {
                 let (object, reason) = (command.object_name(), refusal.text);
                 let tolerated = skipped_refusals(&node.state(), command, &dead_lettering);
+                // Without its topic permission, a user has all routing keys. One for an unknown
+                // user may be misspelt, so it is skipped only if the caller is told.
                 let is_limit = matches!(command, Command::PutTopicPermission(_));
-                // Nobody sees what a start skips, and a misspelt name leaves a user without limits.
-                let is_seen = user != INTERNAL_USER && refusal.kind == RefusalKind::NotFound;
-                let may_skip = !is_atomic && (!is_limit || is_seen);
+                let is_reported = has_reader && refusal.kind == RefusalKind::NotFound;
+                let may_skip = !is_atomic && (!is_limit || is_reported);
                 match refusal.kind {
                     RefusalKind::Unavailable => {
                         let reason = format!("the import stopped at {object}: {reason}");
@@ -449,7 +451,9 @@ fn plan_request(cx: &RequestContext) -> ApiResult<ImportPlan> {
     if let Some(vhost) = vhost {
         cx.require_vhost_exists(vhost)?;
     }
-    plan_import(&cx.state, &cx.body, vhost, cx.username(), cx.query.is_true("skip_invalid"))
+    let skips_invalid = cx.query.is_true("skip_invalid");
+    let plan = plan_import(&cx.state, &cx.body, vhost, cx.username(), skips_invalid)?;
+    Ok(ImportPlan { has_reader: true, ..plan })
 }
 
 /// Parses the definitions of a cluster, or of `vhost` if it is given. `user` becomes the creator
@@ -608,7 +612,10 @@ fn add_entry(
         Section::TopicPermissions => {
             let permission = permissions::parse_topic(entry, &vhost?, &text_field(entry, "user")?)?;
             state.check_namesakes(&permission)?;
-            commands.push(Command::PutTopicPermission(permission));
+            let command = Command::PutTopicPermission(permission);
+            // `config check` only plans, and must find an expression that would stop the start.
+            command.encode_checked()?;
+            commands.push(command);
         }
         Section::GlobalParameters => {
             let value = entry.get("value").cloned().unwrap_or_default();

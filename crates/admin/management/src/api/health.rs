@@ -394,7 +394,9 @@ async fn check_leaders(cx: RequestContext) -> ApiResult {
 async fn check_aliveness(cx: RequestContext) -> ApiResult {
     let [vhost] = cx.params();
     cx.require_vhost_visible(vhost)?;
-    Ok(respond(serves_vhosts(&cx.node.stats())))
+    let stats = cx.node.stats();
+    let drained = stats.draining.then(|| HealthCheck::failed("the node is in maintenance mode"));
+    Ok(respond(drained.unwrap_or_else(|| serves_vhosts(&stats))))
 }
 
 /// Reports resource alarms and a missing majority with status 200, for older tools.

@@ -82,8 +82,12 @@ async fn get_regular(cx: RequestContext) -> ApiResult {
     responses((status = 201), (status = 204)))]
 async fn put_regular(cx: RequestContext) -> ApiResult<Response> {
     let [vhost, name] = cx.params();
-    let policy = parse(&cx.body, vhost, name)?;
+    let mut policy = parse(&cx.body, vhost, name)?;
     authorize(&cx, vhost, name, Some(&policy)).await?;
+    if !cx.user.is_administrator() {
+        let redirects = policy.definition.contains_key("dead-letter-exchange");
+        policy.owner = redirects.then(|| cx.actor.as_str().into());
+    }
     let is_new = cx.submit(Command::PutPolicy(policy)).await?;
     let warning = describe_skipped(&cx.node.state(), vhost, name).map(|text| [(WARNING, text)]);
     Ok((warning, ApiResponse::for_put(is_new)).into_response())
@@ -193,7 +197,7 @@ pub(super) async fn remove_operator(cx: &RequestContext, vhost: &str, name: &str
 
 /// Parses a policy from a request body or a definitions entry.
 pub(super) fn parse(body: &JsonObject, vhost: &str, name: &str) -> ApiResult<Policy> {
-    let PolicySettings { pattern, definition, apply_to, priority } = decode(body)?;
+    let PolicySettings { pattern, definition, apply_to, priority, owner } = decode(body)?;
     let apply_to = match apply_to.as_str() {
         "" => ApplyTo::All,
         value => ApplyTo::parse(value).ok_or_else(|| {
@@ -204,10 +208,12 @@ pub(super) fn parse(body: &JsonObject, vhost: &str, name: &str) -> ApiResult<Pol
             ))
         })?,
     };
-    Ok(Policy { vhost: vhost.into(), name: name.into(), pattern, apply_to, definition, priority })
+    let (vhost, name, owner) = (vhost.into(), name.into(), owner.map(Into::into));
+    Ok(Policy { vhost, name, pattern, apply_to, definition, priority, owner })
 }
 
 pub(super) fn settings(policy: &Policy) -> PolicySettings {
-    let Policy { pattern, apply_to, definition, priority, .. } = policy.clone();
-    PolicySettings { pattern, definition, apply_to: apply_to.as_str().to_owned(), priority }
+    let Policy { pattern, apply_to, definition, priority, owner, .. } = policy.clone();
+    let (apply_to, owner) = (apply_to.as_str().to_owned(), owner.as_deref().map(Into::into));
+    PolicySettings { pattern, definition, apply_to, priority, owner }
 }

@@ -277,6 +277,9 @@ async fn policymaker_cannot_set_replace_or_delete_a_policy_on_the_queues_of_othe
     let policy =
         |pattern| json!({"pattern": pattern, "definition": {"dead-letter-exchange": "team"}});
     assert_eq!(team.put("policies/%2F/own", policy("^team-")).await.status, 201);
+    // Importing an export must not let the policy reach the private queues of others.
+    assert_eq!(api.post("definitions", api.get("definitions").await.json).await.status, 204);
+    assert_eq!(api.get("policies/%2F/own").await.json["owner"], "team");
     assert_eq!(team.put("policies/%2F/own", policy("^payroll$")).await.status, 401);
     assert_eq!(team.post("dry-run/policies/%2F/own", policy(".*")).await.status, 401);
     let foreign =

@@ -1,12 +1,10 @@
-//! What a user who is not an administrator may do with a policy.
+//! Permission checks for the policies of users who are not administrators.
 
-use model::mqtt::SESSION_QUEUE_PREFIX;
 use regex_syntax::hir::Look;
 use regex_syntax::hir::literal::Extractor;
 use serde_json::{Map, Value};
 
 use super::{Access, Resource, Right};
-use crate::arguments;
 use crate::objects::policy::{ApplyTo, Policy};
 use crate::pattern::Matcher;
 use crate::refusal::{Refusal, Result};
@@ -14,9 +12,6 @@ use crate::state::State;
 
 /// Stands for the rest of a name, with the usual separators and a letter that no permission spells out.
 const ANY_END: &str = "\u{2026}.-_/:\u{2026}";
-
-/// The starts of the names of queues that belong to one user, whatever the permissions are.
-const PRIVATE_PREFIXES: [&str; 2] = [SESSION_QUEUE_PREFIX, "amq.gen-"];
 
 impl Access {
     /// Checks that the user may configure and read everything that `policy` can match, now or later.
@@ -29,23 +24,7 @@ impl Access {
             ))
         };
         let mut names = sample_names(&policy.pattern);
-        let is_private = |name: &String| {
-            let can_begin =
-                |it: &str| name.strip_suffix(ANY_END).is_some_and(|n| it.starts_with(n));
-            PRIVATE_PREFIXES.into_iter().any(|it| name.starts_with(it) || can_begin(it))
-        };
-        let redirects = policy.definition.keys().any(|key| key.starts_with("dead-letter-"));
-        if redirects && names.iter().any(is_private) {
-            return Err(refuse("it would redirect exclusive queues or MQTT sessions"));
-        }
         let pattern = Matcher::pattern(&policy.pattern).ok();
-        let queues =
-            || state.queues(&self.vhost).filter(|it| policy.covers_queue(it.kind, &it.name));
-        // A policy's routing key also applies to the exchange that a queue's argument names.
-        queues()
-            .filter(|it| redirects && pattern.as_ref().is_some_and(|p| p.matches(&it.name)))
-            .filter_map(|it| arguments::string(&it.arguments, "x-dead-letter-exchange"))
-            .try_for_each(|name| self.check_exchange(Right::Write, &name))?;
         // An external backend would be asked about each existing name.
         if let (Some(own), Some(pattern)) = (&self.permission, &pattern) {
             let own = [&own.permission.configure, &own.permission.read];
@@ -54,7 +33,9 @@ impl Access {
             }
             let exchanges =
                 state.exchanges(&self.vhost).filter(|_| policy.apply_to.covers_exchanges());
-            let existing = queues().map(|it| &it.name).chain(exchanges.map(|it| &it.name));
+            let queues =
+                state.queues(&self.vhost).filter(|it| policy.covers_queue(it.kind, &it.name));
+            let existing = queues.map(|it| &it.name).chain(exchanges.map(|it| &it.name));
             let exclusions = own.into_iter().filter(|it| it.contains("(?!"));
             let excluded = exclusions.flat_map(|it| sample_names(&it.replace("(?!", "(?:")));
             let others =
@@ -78,28 +59,20 @@ impl Access {
     /// Checks that the user may publish to the exchanges that a policy definition names.
     pub fn check_policy_targets(&self, state: &State, definition: &Map<String, Value>) -> Result {
         let text = |key: &str| definition.get(key).and_then(Value::as_str);
+        if text("dead-letter-routing-key").is_some() && text("dead-letter-exchange").is_none() {
+            return Err(Refusal::access_refused(format!(
+                "the policy of user '{}' must name the dead-letter-exchange to which its \
+                 dead-letter-routing-key applies",
+                self.user.name
+            )));
+        }
         for exchange in ["dead-letter-exchange", "alternate-exchange"].into_iter().filter_map(text)
         {
             self.check_exchange(Right::Write, exchange)?;
+            // A queue's argument can replace the policy's routing key with any other.
+            self.check_forwarding(state, exchange, None)?;
         }
-        match (text("dead-letter-exchange"), text("dead-letter-routing-key")) {
-            (Some(exchange), key) => self.check_forwarding(state, exchange, key)?,
-            (None, Some(_)) if self.permission.is_none() => {
-                return Err(Refusal::access_refused(format!(
-                    "the policy of external user '{}' must name the dead-letter-exchange to which \
-                     its dead-letter-routing-key applies",
-                    self.user.name
-                )));
-            }
-            (None, _) => {}
-        }
-        // The key also applies to queues whose argument names another exchange.
-        if let Some(key) = text("dead-letter-routing-key") {
-            for topic in &self.topic_permissions {
-                self.check_forwarding(state, &topic.permission.exchange, Some(key))?;
-            }
-        }
-        text("alternate-exchange").map_or(Ok(()), |name| self.check_forwarding(state, name, None))
+        Ok(())
     }
 }
 

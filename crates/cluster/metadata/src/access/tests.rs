@@ -202,7 +202,7 @@ fn indirect_routes_obey_topic_permissions() {
             state.check_bind(&to_exchange("own", "", "events"), None, Some(&access)).map(drop),
             in_policy(json!({"dead-letter-exchange": "events"})),
             in_policy(json!({"alternate-exchange": "events"})),
-            in_policy(json!({"dead-letter-routing-key": "payments.refund"})),
+            in_policy(json!({"dead-letter-exchange": "events", "dead-letter-routing-key": "own."})),
         ]
         .into_iter()
         .enumerate()
@@ -215,6 +215,7 @@ fn indirect_routes_obey_topic_permissions() {
         }
         assert_eq!(dead_letter("events", Some("own.failed")), Ok(()));
         assert_eq!(dead_letter("own", None), Ok(()));
+        assert!(in_policy(json!({"dead-letter-routing-key": "own.failed"})).is_err());
 
         let by_administrator = to_exchange("own", "", "events");
         state.apply(Command::Bind(by_administrator.clone())).unwrap();
@@ -304,13 +305,7 @@ fn policy_must_not_match_present_or_future_objects_of_others() {
     state.apply(Command::DeclareQueue(queue("team-secret"))).unwrap();
     let (limit, redirect) = (json!({"max-length": 1}), json!({"dead-letter-exchange": "x"}));
     state.add_user("most", "^(?!billing-).*", "", "^(?!billing-).*");
-    let arguments = table([("x-dead-letter-exchange", text(""))]);
-    state.apply(Command::DeclareQueue(DeclareQueue { arguments, ..queue("team-dl") })).unwrap();
-    let key = json!({"dead-letter-routing-key": "victim"});
     for (user, pattern, definition, is_allowed) in [
-        ("team", "^team-dl$", &key, false),
-        ("team", "^team-dl$", &limit, true),
-        ("all", "^team-dl$", &key, true),
         ("team", "^team-a", &redirect, true),
         ("team", r"^team-(a|b)\..*$", &limit, true),
         ("team", "^team-", &limit, false),
@@ -323,14 +318,39 @@ fn policy_must_not_match_present_or_future_objects_of_others() {
         ("most", "^orders", &redirect, true),
         ("most", "^b", &limit, false),
         ("all", ".*", &limit, true),
-        ("all", "^amqp-orders", &redirect, true),
-        ("all", ".*", &redirect, false),
-        ("all", r"^amq\.gen-", &redirect, false),
-        ("all", "^mqtt-subscription-victimqos1$", &redirect, false),
+        ("all", ".*", &redirect, true),
     ] {
         let (access, policy) =
             (state.access(user, "/").unwrap(), policy("p", pattern, 0, definition.clone()));
         let result = access.check_policy_scope(&state, &policy);
         assert_eq!(result.is_ok(), is_allowed, "{user} {pattern}");
+    }
+}
+
+#[test]
+fn policymaker_redirects_no_private_queue_of_others_and_no_other_exchange() {
+    let mut state = state();
+    let definition = json!({"dead-letter-exchange": "x", "dead-letter-routing-key": "mine"});
+    let mut put = policy("p", ".*", 0, definition);
+    put.owner = Some("team".into());
+    state.apply(Command::PutPolicy(put)).unwrap();
+    let both = (Some("x"), Some("mine"));
+    for (name, user, is_exclusive, argument, expected) in [
+        ("shared", "other", false, None, both),
+        ("own-replies", "team", true, None, both),
+        ("replies", "other", true, None, (None, None)),
+        ("mqtt-subscription-aqos1", "other", false, None, (None, None)),
+        ("same-exchange", "other", false, Some("x"), both),
+        ("other-exchange", "other", false, Some(""), (Some(""), None)),
+    ] {
+        let declare = if is_exclusive { crate::fixture::exclusive(name, 1) } else { queue(name) };
+        let mut declare = DeclareQueue { user: user.into(), ..declare };
+        if let Some(exchange) = argument {
+            declare.arguments = table([("x-dead-letter-exchange", text(exchange))]);
+        }
+        let queue = state.apply(Command::DeclareQueue(declare)).unwrap().queue.unwrap();
+        let settings = state.effective_queue(&queue);
+        let (exchange, key) = (settings.dead_letter_exchange, settings.dead_letter_routing_key);
+        assert_eq!((exchange.as_deref(), key.as_deref()), expected, "{name}");
     }
 }

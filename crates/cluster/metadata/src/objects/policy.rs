@@ -1,9 +1,12 @@
 //! Policies: settings for all queues and exchanges whose name matches a pattern.
 
+use model::mqtt::is_subscription_queue;
 use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
 
+use crate::arguments;
 use crate::objects::Name;
-use crate::objects::queue::QueueKind;
+use crate::objects::queue::{Queue, QueueKind};
 
 /// A policy or operator policy. The two kinds have separate namespaces.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -15,9 +18,12 @@ pub struct Policy {
     #[serde(rename = "apply-to")]
     pub apply_to: ApplyTo,
     /// The settings, for example `{"max-length": 10}`.
-    pub definition: serde_json::Map<String, serde_json::Value>,
+    pub definition: Map<String, Value>,
     /// Only the matching policy with the highest priority applies.
     pub priority: i64,
+    /// The policymaker who has set the dead letter keys. `None` for an administrator.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<Name>,
 }
 
 impl Policy {
@@ -31,6 +37,24 @@ impl Policy {
         let internal = prefixes.find(|prefix| name.starts_with(prefix));
         self.apply_to.covers_queue(kind)
             && internal.is_none_or(|prefix| self.pattern.replace('\\', "").contains(prefix))
+    }
+
+    /// The definition, without the keys by which its owner would take the messages of `queue`.
+    pub(crate) fn definition_for(&self, queue: &Queue) -> Map<String, Value> {
+        let mut definition = self.definition.clone();
+        let Some(owner) = &self.owner else { return definition };
+        // No permission lets a user read another's exclusive queue or MQTT session.
+        let is_private = queue.exclusive_owner.is_some() || is_subscription_queue(&queue.name);
+        if is_private && *owner != queue.user_who_performed_action {
+            definition.retain(|key, _| !key.starts_with("dead-letter-"));
+        }
+        // The owner's permission was checked only for the exchange that the policy names.
+        let named = definition.get("dead-letter-exchange").and_then(Value::as_str);
+        let argument = arguments::string(&queue.arguments, "x-dead-letter-exchange");
+        if argument.is_some_and(|argument| named != Some(&argument)) {
+            definition.remove("dead-letter-routing-key");
+        }
+        definition
     }
 }
 

@@ -23,6 +23,7 @@ fn safeguards(state: &State, queue: &Queue) -> Safeguards {
 
 fn policy(name: &str, pattern: &str, priority: i64, definition: &Value) -> Policy {
     Policy {
+        owner: None,
         vhost: "/".into(),
         name: name.into(),
         pattern: pattern.into(),

@@ -195,6 +195,7 @@ impl Scenario {
 
     async fn set_policy(&self, queue: &str, key: &str, value: Value) {
         let policy = Policy {
+            owner: None,
             vhost: "/".into(),
             name: queue.into(),
             pattern: format!("^{queue}$"),

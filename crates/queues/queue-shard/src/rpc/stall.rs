@@ -14,11 +14,11 @@ use crate::context::ShardContext;
 use crate::rpc::client::QueueClient;
 
 /// How long a publish waits before its queue counts as stalled.
-const PATIENCE: Millis = Millis(1000);
+const STALL_THRESHOLD: Millis = Millis(1000);
 /// The time between two sums of the waiting publishes.
 const COUNT_INTERVAL: Millis = Millis(100);
 
-/// A queue whose oldest publish has waited for longer than [`PATIENCE`].
+/// A queue whose oldest publish has waited for longer than [`STALL_THRESHOLD`].
 #[derive(Debug)]
 pub(super) struct Stall {
     memory: Reservation,
@@ -43,7 +43,7 @@ pub(super) fn update(
     queue: QueueId,
     client: &QueueClient,
 ) {
-    if client.waiting_publishes().next().is_none_or(|(_, since)| cx.now < since + PATIENCE) {
+    if client.waiting_publishes().next().is_none_or(|(_, since)| cx.now < since + STALL_THRESHOLD) {
         *stall = None;
         return;
     }

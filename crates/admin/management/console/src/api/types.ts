@@ -1017,6 +1017,7 @@ export interface Policy {
   "apply-to"?: string;
   definition: Record<string, unknown>;
   name: string;
+  owner?: string | null;
   pattern: string;
   priority?: number;
   vhost: string;
@@ -1026,6 +1027,7 @@ export interface PolicyDefinition {
   "apply-to"?: string;
   definition: Record<string, unknown>;
   name: string;
+  owner?: string | null;
   pattern: string;
   priority?: number;
   vhost?: string;
@@ -1055,6 +1057,7 @@ export type PolicyResult = "removed" | "overridden" | "unsupported" | "applies";
 export interface PolicySettings {
   "apply-to"?: string;
   definition: Record<string, unknown>;
+  owner?: string | null;
   pattern: string;
   priority?: number;
 }

@@ -64,7 +64,7 @@ export function UserPage({ name }: { name: string }) {
   );
 }
 
-/** Throws if nobody but `name` could log in as an administrator. */
+/** Throws if `name` is the last administrator who can log in. */
 async function keepAdministrator(name: string) {
   const users: User[] = await (await request("users?columns=name,tags,password_hash")).json();
   const administrators = users.filter(

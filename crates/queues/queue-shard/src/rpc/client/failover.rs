@@ -112,7 +112,9 @@ impl QueueClient {
 
     /// Applies the failover policy to the commands that were submitted without a leader. Call once
     /// per flush of a classic queue, before [`Self::next_batch`].
-    pub fn begin_flush(&mut self, outboxes: &mut Outboxes) {
+    pub fn begin_flush(&mut self, outboxes: &mut Outboxes, is_disk_full: bool) {
+        // Only settlements can free a full disk, so they must not wait for it.
+        self.window.is_capped = !is_disk_full;
         match self.failover {
             Failover::Resend { .. } => return,
             _ if !self.needs_leader() => {}

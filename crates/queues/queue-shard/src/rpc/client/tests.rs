@@ -907,3 +907,20 @@ fn polls_slow_down_behind_many_commands_that_are_not_durable() {
     fixture.client.tick(NOW + SLOW_POLL_DELAY);
     assert!(matches!(slow.try_recv(), Ok(Reply::Empty)));
 }
+
+#[test]
+fn commands_behind_a_stalled_disk_are_bounded_unless_it_is_full() {
+    let mut fixture = Fixture::new();
+    let send = |fixture: &mut Fixture, is_disk_full| {
+        fixture.client.begin_flush(&mut fixture.outboxes, is_disk_full);
+        while fixture.client.next_batch().is_some() {}
+        fixture.client.resend_buffer.unsent().count()
+    };
+    while fixture.client.resend_buffer.len() < window::MAX_IN_FLIGHT_COMMANDS + 10 {
+        fixture.client.requeue(NOW, None, Seq(1));
+    }
+    assert_eq!(send(&mut fixture, false), 10);
+    fixture.client.on_response(NOW, &mut fixture.outboxes, response(4, Vec::new()));
+    assert_eq!(send(&mut fixture, false), 6);
+    assert_eq!(send(&mut fixture, true), 0);
+}

@@ -8,6 +8,9 @@ use std::collections::VecDeque;
 use super::{MAX_BATCH_COMMANDS, QueueClient};
 use crate::rpc::command::QueueCommand;
 
+/// The commands that may wait for a classic queue's disk. Its consumers are served meanwhile.
+pub(super) const MAX_IN_FLIGHT_COMMANDS: usize = 1 << 16;
+
 /// The batches in flight and their limit.
 #[derive(Debug, Default)]
 pub(super) struct SendWindow {
@@ -16,6 +19,8 @@ pub(super) struct SendWindow {
     /// The size of each batch, with the number that follows its last command.
     batches: VecDeque<(u64, usize)>,
     bytes: usize,
+    /// Whether [`MAX_IN_FLIGHT_COMMANDS`] applies.
+    pub(super) is_capped: bool,
 }
 
 impl SendWindow {
@@ -90,6 +95,10 @@ impl QueueClient {
 
     /// The number of commands that the next batch may contain.
     pub(super) fn sendable_commands(&self) -> usize {
+        if self.window.is_capped {
+            let in_flight = self.resend_buffer.in_flight();
+            return MAX_IN_FLIGHT_COMMANDS.saturating_sub(in_flight).min(MAX_BATCH_COMMANDS);
+        }
         let Some(limit) = self.window.limit else { return MAX_BATCH_COMMANDS };
         let mut bytes = self.window.bytes;
         let unsent = self.resend_buffer.unsent().take(MAX_BATCH_COMMANDS);
