@@ -144,6 +144,10 @@ fn drain(cx: &mut CommandContext<'_>, node: &str) -> Result<()> {
     if problems.is_empty() {
         return Ok(());
     }
+    // RabbitMQ's drain succeeds even if leaders cannot move, as on a single node.
+    if cx.arguments.is_rabbitmq_alias() {
+        return cx.print_result(&format!("Warning: {}", problems.join("; ")));
+    }
     Err(CommandError::incomplete(problems.join("; ")))
 }
 
