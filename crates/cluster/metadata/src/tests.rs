@@ -10,6 +10,7 @@ use self::examples::examples;
 use crate::command::Command;
 use crate::declarations::Declarations;
 use crate::golden;
+use crate::objects::policy::Policy;
 use crate::store::WriteOp;
 use crate::store::record::{self, Record};
 
@@ -111,10 +112,12 @@ fn record_format_is_unchanged() {
         ClusterId(value) LastToken(value) Lock(&value) Register(&value) Journal(&value)
         Forgotten(NodeId(value)) GlobalParameter(&value) User(&value) UserLimit("user", value, 1)
         Vhost(&value) VhostLimit("vhost", value, 1) Permission(&value) TopicPermission(&value)
-        Parameter(&value) Policy(&value, false) Exchange(&value) Queue(&value) Binding(&value)
+        Parameter(&value) Policy(&Policy { owner: None, ..value }, false) Exchange(&value) Queue(&value) Binding(&value)
         ClientClaim(&value) SessionState("vhost", "queue", &[value])
     }
-    add(Record::Policy(&examples().remove(0), true));
+    let owned: Policy = examples().remove(0);
+    add(Record::Policy(&Policy { owner: None, ..owned.clone() }, true));
     add(Record::Version(1));
+    add(Record::Policy(&owned, false));
     assert_golden("records", lines);
 }
