@@ -11,6 +11,7 @@ RUN apt-get update && apt-get install -y --no-install-recommends busybox-static 
 WORKDIR /src
 COPY Cargo.toml Cargo.lock Makefile ./
 COPY .cargo .cargo
+COPY scripts scripts
 COPY crates crates
 COPY tests tests
 COPY docs docs

@@ -81,7 +81,7 @@ def install():
 
 with workspace() as work, boot(root := debian_root(work)) as shell:
     print("build and lintian")
-    built = run(REPOSITORY / "crates/tools/xtask/scripts/deb.sh", BINARIES, root / "mnt", stderr=subprocess.PIPE)
+    built = run(REPOSITORY / "scripts/deb.sh", BINARIES, root / "mnt", stderr=subprocess.PIPE)
     package = Path(built.stdout.strip())
     run("lintian", "--allow-root", "--fail-on", "error,warning", package)
 

@@ -1,6 +1,6 @@
 """Helpers for tests in a minimal Debian root.
 
-crates/tools/xtask/scripts/package-test.sh starts the test in a private network namespace, so the node
+scripts/package-test.sh starts the test in a private network namespace, so the node
 uses the standard ports, and sees a client of 192.0.2.1 as remote.
 """
 

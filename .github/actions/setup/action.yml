@@ -8,8 +8,8 @@ runs:
     - uses: actions/cache@0057852bfaa89a56745cba8c7296529d2fc39830 # v4.3.0
       with:
         path: ~/.cache/leveret/rocksdb
-        key: rocksdb-${{ runner.arch }}-${{ hashFiles('crates/tools/xtask/scripts/rocksdb.sh') }}-${{ hashFiles('Cargo.lock') }}
-        restore-keys: rocksdb-${{ runner.arch }}-${{ hashFiles('crates/tools/xtask/scripts/rocksdb.sh') }}-
+        key: rocksdb-${{ runner.arch }}-${{ hashFiles('scripts/rocksdb.sh') }}-${{ hashFiles('Cargo.lock') }}
+        restore-keys: rocksdb-${{ runner.arch }}-${{ hashFiles('scripts/rocksdb.sh') }}-
     - uses: Swatinem/rust-cache@779680da715d629ac1d338a641029a2f4372abb5 # v2.8.2
       with:
         key: ${{ matrix.target }}

@@ -35,7 +35,7 @@ pub fn binary() -> PathBuf {
 /// virtual environment, which is created on first use.
 pub fn python() -> std::ffi::OsString {
     std::env::var_os("E2E_PYTHON").unwrap_or_else(|| {
-        run_in_workspace(Command::new("bash").arg("crates/tools/xtask/scripts/python.sh"))
+        run_in_workspace(Command::new("bash").arg("scripts/python.sh"))
             .trim()
             .into()
     })
@@ -43,7 +43,7 @@ pub fn python() -> std::ffi::OsString {
 
 /// Returns a Python interpreter with pika and `packages`, each given as `NAME==VERSION`.
 pub fn python_with(packages: &[&str]) -> PathBuf {
-    let script = "crates/tools/xtask/scripts/python.sh";
+    let script = "scripts/python.sh";
     run_in_workspace(Command::new("bash").arg(script).args(packages)).trim().into()
 }
 

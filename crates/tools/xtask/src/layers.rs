@@ -4,35 +4,38 @@ use std::fs;
 
 use super::repository::{manifests, report, root};
 
-/// Layers from the bottom up. A crate may depend only on crates of lower layers.
-const LAYERS: &[&[&str]] = &[
-    &["model", "xtask"],
-    &["amqp-codec", "journal-activation", "runtime"],
-    &["metadata"],
-    &["auth"],
-    &["amqp-client", "client-api"],
-    &["admin-api", "connection-driver"],
-    &["journal", "peer", "queue-core", "reconciler-planner"],
-    &["raft", "stream-core"],
-    &["cluster", "queue-shard"],
-    &["gateway"],
-    &["queue-classic", "queue-quorum"],
-    &["journal-pair", "mover", "reconciler"],
-    FRONT_ENDS,
-    &["config"],
-    &["broker", "ctl", "perf"],
+/// The folders of `crates/`, from the bottom up. A crate may use its own folder and lower ones.
+const LAYERS: &[&str] = &[
+    "base",
+    "storage",
+    "cluster",
+    "api",
+    "queues",
+    "wire",
+    "services",
+    "protocols",
+    "admin",
+    "node",
+    "tools",
 ];
 
-/// These reach the node through the API crates, and may use nothing above those.
-const FRONT_ENDS: &[&str] = &["amqp", "management", "mqtt", "stomp"];
+/// The layers that do a node's work. Front ends reach them only through the layer `api`.
+const BEHIND_API: &[&str] = &["queues", "services"];
+
+/// The crates that serve clients. They use neither [`BEHIND_API`] nor [`DRIVERS`].
+const FRONT_ENDS: &[&str] = &["amqp", "connection-driver", "management", "mqtt", "stomp"];
+
+/// The crates below the layer `api` that own a node's disk and links.
+const DRIVERS: &[&str] = &["cluster", "journal", "peer", "raft"];
 
 /// Libraries that only one crate may use.
-const SINGLE_CRATE_LIBRARIES: &[(&str, &str)] = &[("rocksdb", "broker"), ("openraft", "raft")];
+const SINGLE_CRATE_LIBRARIES: &[(&str, &str)] = &[("rocksdb", "leveret"), ("openraft", "raft")];
 
 /// Crates that contain only state machines and data types, and use `clippy-pure.toml`.
 const PURE: &[&str] = &[
     "amqp",
     "journal-activation",
+    "message",
     "metadata",
     "model",
     "mqtt",
@@ -67,27 +70,49 @@ fn crates() -> Vec<Crate> {
     crates
 }
 
-fn layer(name: &str) -> Option<usize> {
-    LAYERS.iter().position(|layer| layer.contains(&name))
+impl Crate {
+    fn folder(&self) -> &str {
+        self.directory.split('/').nth(1).expect("a crate is in a folder of crates/")
+    }
+
+    fn layer(&self) -> usize {
+        let layer = LAYERS.iter().position(|layer| *layer == self.folder());
+        layer.unwrap_or_else(|| panic!("add the folder of {} to LAYERS", self.directory))
+    }
+
+    fn may_use(&self, used: &Self) -> bool {
+        let is_hidden = BEHIND_API.contains(&used.folder()) || DRIVERS.contains(&&*used.name);
+        used.layer() <= self.layer() && !(FRONT_ENDS.contains(&&*self.name) && is_hidden)
+    }
 }
 
 #[test]
 fn crates_depend_only_on_lower_layers() {
-    let mut findings = Vec::new();
-    for Crate { name, dependencies, .. } in crates() {
-        assert!(layer(&name).is_some(), "add {name} to LAYERS");
-        for used in dependencies {
-            if layer(&used) >= layer(&name)
-                || (FRONT_ENDS.contains(&name.as_str()) && layer(&used) > layer("admin-api"))
-                || SINGLE_CRATE_LIBRARIES
-                    .iter()
-                    .any(|(library, owner)| used == *library && name != *owner)
+    let (crates, mut findings) = (crates(), Vec::new());
+    for user in &crates {
+        for used in &user.dependencies {
+            let in_workspace = crates.iter().find(|it| it.directory.ends_with(&format!("/{used}")));
+            let owner = SINGLE_CRATE_LIBRARIES.iter().find(|(library, _)| library == used);
+            if in_workspace.is_some_and(|used| !user.may_use(used))
+                || owner.is_some_and(|(_, owner)| user.name != *owner)
             {
-                findings.push(format!("{name} must not depend on {used}"));
+                findings.push(format!("{} must not depend on {used}", user.name));
             }
         }
     }
     report("forbidden dependencies", &findings);
+}
+
+#[test]
+fn architecture_lists_and_draws_the_layers_from_the_top_down() {
+    for (path, before, after) in
+        [("ARCHITECTURE.md", "\n| `", "` |"), ("docs/images/architecture.svg", ">", "/<")]
+    {
+        let text = fs::read_to_string(root().join(path)).unwrap();
+        let find = |layer| text.find(&format!("{before}{layer}{after}"));
+        let positions: Option<Vec<_>> = LAYERS.iter().rev().map(find).collect();
+        assert!(positions.is_some_and(|it| it.is_sorted()), "{path} differs from LAYERS");
+    }
 }
 
 #[test]

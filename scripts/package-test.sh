@@ -4,8 +4,8 @@
 # For the chart, COMMAND is what runs against the private Kubernetes cluster.
 set -euo pipefail
 LEVERET_BIN_DIR=$(realpath "$2")
-cd "$(dirname "$0")/../../../.."
-scripts=crates/tools/xtask/scripts
+cd "$(dirname "$0")/.."
+scripts=scripts
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/leveret
 if [ "$(id -u)" != 0 ]; then echo "this test creates namespaces and requires root" >&2; exit 1; fi
 $scripts/apt-install.sh binutils ca-certificates debootstrap iproute2 openssl procps python3-venv

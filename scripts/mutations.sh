@@ -15,7 +15,7 @@
 # meanwhile. If this script is killed with a patch applied, `make check` names that patch.
 set -eu -o pipefail
 shopt -s nullglob
-root=$(cd "$(dirname "$0")/../../../.." && pwd)
+root=$(cd "$(dirname "$0")/.." && pwd)
 cd "$root"
 
 check_only=false

@@ -5,12 +5,12 @@
 #
 # All versions share one source and build directory in the cache, so dependencies are compiled once.
 set -euo pipefail
-cd "$(dirname "$0")/../../../.."
+cd "$(dirname "$0")/.."
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/leveret/releases
 mkdir -p "$cache/source"
 exec 9>"$cache/lock"
 flock 9
-command -v rsync >/dev/null || crates/tools/xtask/scripts/apt-install.sh rsync >&2
+command -v rsync >/dev/null || scripts/apt-install.sh rsync >&2
 tree=$(mktemp -d)
 trap 'rm -rf "$tree"' EXIT
 

@@ -2,7 +2,7 @@
 # Runs the Rust tests of one crate, or of all crates if CRATE is empty.
 # Usage: test.sh CRATE [NEXTEST-ARGUMENTS]
 set -euo pipefail
-cd "$(dirname "$0")/../../../.."
+cd "$(dirname "$0")/.."
 crate=$1
 shift
 

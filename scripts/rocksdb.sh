@@ -8,7 +8,7 @@
 # mostly to parse the same headers. This script does a unity build, which RocksDB supports, and
 # caches the archive by crate version so that it survives `cargo clean`.
 set -euo pipefail
-cd "$(dirname "$0")/../../../.."
+cd "$(dirname "$0")/.."
 
 if [ "$1" = system ]; then
   library=$("${CXX:-c++}" -print-file-name=librocksdb.so)

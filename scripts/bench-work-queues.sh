@@ -4,7 +4,7 @@
 #   LEVERET_BIN_DIR  directory with leveret (default: target/release)
 #   BENCH_OUT        directory of the page (docs)
 set -euo pipefail
-cd "$(dirname "$0")/../../../.."
+cd "$(dirname "$0")/.."
 export LEVERET_BIN=${LEVERET_BIN_DIR:-${CARGO_TARGET_DIR:-target}/release}/leveret
 page=${BENCH_OUT:-docs}/benchmarks.md
 ulimit -n hard

@@ -5,7 +5,7 @@
 # with the binaries in that directory and this machine's CA certificates and BusyBox.
 set -euo pipefail
 stage=${1:-}
-root=$(dirname "$0")/../../../..
+root=$(dirname "$0")/..
 if ! docker version >/dev/null; then
   echo "cannot reach a container engine: install and start Docker, or set DOCKER_HOST" >&2
   exit 1

@@ -4,7 +4,7 @@
 # Usage: kubernetes.sh BINARY_DIRECTORY COMMAND...
 # It cannot pull images. Its only image is leveret:VERSION, which is DEBIAN_ROOT plus the binaries.
 set -euo pipefail
-repository=$(realpath "$(dirname "$0")/../../../..")
+repository=$(realpath "$(dirname "$0")/..")
 tools=${XDG_CACHE_HOME:-$HOME/.cache}/leveret/kubernetes
 export PATH=$tools/conda/bin:$tools/debian/usr/bin:$tools/debian/usr/sbin:$PATH
 

@@ -20,7 +20,7 @@ import time
 import zlib
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[4]
+ROOT = Path(__file__).resolve().parents[1]
 # These variables would make a check test less, or test other binaries.
 OVERRIDES = re.compile(r"MAKE.*|MFLAGS|ONLY|ARGS|CRATE|SEED|SCALE|STAGE|MINUTES|SIM_.*|LEVERET_BIN.*|E2E_BROKER_.*")
 

@@ -14,15 +14,15 @@
 #                                       instead of running bench-work-queues.sh
 # To write the page again without measuring: leveret-perf render target/bench.json --out docs
 set -euo pipefail
-cd "$(dirname "$0")/../../../.."
-source crates/tools/xtask/scripts/bench-nodes.sh
+cd "$(dirname "$0")/.."
+source scripts/bench-nodes.sh
 
 openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=localhost -days 30 \
   -keyout "$data/key.pem" -out "$data/certificate.pem" 2>"$data/openssl.log" || { cat "$data/openssl.log" >&2; exit 1; }
 start_node 0 --set "listeners.amqps=127.0.0.1:$((port + 100))" \
   --set "tls.certificate=$data/certificate.pem" --set "tls.key=$data/key.pem"
 start_cluster 3
-cc -O2 -shared -fPIC -o "$data/slow-sync.so" crates/tools/xtask/scripts/slow-sync.c
+cc -O2 -shared -fPIC -o "$data/slow-sync.so" scripts/slow-sync.c
 LD_PRELOAD=$data/slow-sync.so start_node 4
 await_node 0
 await_node 4

@@ -5,8 +5,8 @@
 #   ROUNDS, SECONDS_EACH     rows per setting (1) and seconds per run (3), except for backlogs
 #   NODES, QUEUES, BACKLOGS  the sizes to measure, ascending and separated by spaces
 set -euo pipefail
-cd "$(dirname "$0")/../../../.."
-source crates/tools/xtask/scripts/bench-nodes.sh
+cd "$(dirname "$0")/.."
+source scripts/bench-nodes.sh
 seconds=${SECONDS_EACH:-3}
 status=0
 

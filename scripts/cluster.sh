@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # Runs the three local nodes of config/three-node in the foreground until Ctrl-C, and injects the
 # failures that standard input requests.
-# Usage: crates/tools/xtask/scripts/cluster.sh LEVERET_BINARY [ARGUMENTS FOR ALL NODES]
+# Usage: scripts/cluster.sh LEVERET_BINARY [ARGUMENTS FOR ALL NODES]
 # DATA_DIR replaces ./data.
 set -euo pipefail
 leveret=$1
 arguments=("${@:2}")
 data=${DATA_DIR:-data}
-cd "$(dirname "$0")/../../../.."
+cd "$(dirname "$0")/.."
 
 # The process IDs of the running nodes, by name.
 declare -A pids=()

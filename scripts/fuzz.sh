@@ -8,7 +8,7 @@
 # To replay an input:
 #   cargo fuzz run --fuzz-dir tests/fuzz --sanitizer none --features TARGET TARGET FILE
 set -euo pipefail
-cd "$(dirname "$0")/../../../.."
+cd "$(dirname "$0")/.."
 dir=$PWD/tests/fuzz
 
 if ! cargo fuzz --version >/dev/null 2>&1; then

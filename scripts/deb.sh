@@ -4,8 +4,8 @@
 set -euo pipefail
 binaries=$(realpath "$1")
 output=$(realpath -m "$2")
-cd "$(dirname "$0")/../../../.."
-crates/tools/xtask/scripts/apt-install.sh build-essential debhelper
+cd "$(dirname "$0")/.."
+scripts/apt-install.sh build-essential debhelper
 umask 022
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs three nodes with temporary data and sample traffic until Ctrl-C.
-# Usage: crates/tools/xtask/scripts/demo.sh LEVERET_BINARY
+# Usage: scripts/demo.sh LEVERET_BINARY
 set -euo pipefail
 leveret=$(realpath "$1")
 scripts=$(dirname "$(realpath "$0")")

@@ -3,7 +3,7 @@
 # Repeating multiplies the cases of every test, whereas PROPTEST_CASES would replace the number that
 # a test sets for itself.
 set -euo pipefail
-cd "$(dirname "$0")/../../../.."
+cd "$(dirname "$0")/.."
 
 # Nextest cannot tell property tests from others, so their names come from the `proptest!` blocks.
 mapfile -t tests < <(grep -rl --include='*.rs' 'proptest! {' crates | xargs awk '

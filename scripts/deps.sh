@@ -14,7 +14,7 @@
 #   prometheus       the tests of the alert rules and the dashboard
 #   cargo-nextest    the test runner
 set -euo pipefail
-cd "$(dirname "$0")/../../../.."
+cd "$(dirname "$0")/.."
 for_tests=$([ "${1:-test}" = build ] || echo yes)
 rocksdb=${ROCKSDB:-system}
 
@@ -51,7 +51,7 @@ if [ ${#packages[@]} -gt 0 ]; then
     echo "install the equivalents of these Debian packages: ${packages[*]}" >&2
     exit 1
   fi
-  crates/tools/xtask/scripts/apt-install.sh "${packages[@]}"
+  scripts/apt-install.sh "${packages[@]}"
 fi
 if ! has_node; then
   echo "$(command -v node) is too old: install Node.js 18 or later (https://nodejs.org), then try again" >&2
@@ -63,7 +63,7 @@ if [ -n "$for_tests" ]; then
     echo "installing cargo-nextest" >&2
     cargo install --locked --quiet cargo-nextest
   fi
-  crates/tools/xtask/scripts/python.sh >/dev/null
+  scripts/python.sh >/dev/null
 fi
-variables=$(crates/tools/xtask/scripts/rocksdb.sh "$rocksdb" || crates/tools/xtask/scripts/rocksdb.sh source)
+variables=$(scripts/rocksdb.sh "$rocksdb" || scripts/rocksdb.sh source)
 { echo '[env]' && sed 's/=\(.*\)/ = "\1"/' <<<"$variables"; } >.cargo/local.toml

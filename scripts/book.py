@@ -14,7 +14,7 @@ from html.parser import HTMLParser
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-ROOT = Path(__file__).resolve().parents[4]
+ROOT = Path(__file__).resolve().parents[1]
 # Files outside docs/ that pages include or link to, and that are not chapters.
 ATTACHMENTS = ["config/leveret.toml", "docker/helm/leveret/values.yaml"]
 
