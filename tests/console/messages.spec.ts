@@ -61,7 +61,7 @@ test("page through, search and move messages", async ({ ui, page, amqp }) => {
   await expect(ui.rows("messages")).toHaveCount(50);
 
   const found = ui.rows("matching messages");
-  await ui.fill({ "Routing key contains": "events" });
+  await ui.fill({ "Routing key pattern": "events" });
   await ui.click("Search");
   await ui.click("Continue search");
   await expect(ui.main).toContainText("Scanned 10 more messages and found 10. Reached the end");

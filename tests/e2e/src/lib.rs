@@ -27,6 +27,7 @@ pub mod pair;
 pub mod proxy;
 pub mod recovery_fixture;
 pub mod runbook;
+pub mod scenario;
 pub mod stomp;
 pub mod wait;
 pub mod workload;

@@ -35,9 +35,7 @@ pub fn binary() -> PathBuf {
 /// virtual environment, which is created on first use.
 pub fn python() -> std::ffi::OsString {
     std::env::var_os("E2E_PYTHON").unwrap_or_else(|| {
-        run_in_workspace(Command::new("bash").arg("scripts/python.sh"))
-            .trim()
-            .into()
+        run_in_workspace(Command::new("bash").arg("scripts/python.sh")).trim().into()
     })
 }
 

@@ -51,10 +51,12 @@ fn reply_code<T: Debug>(outcome: ClientResult<T>) -> u16 {
 #[test]
 fn access_rules_apply_across_the_cluster() {
     let mut cluster = cluster::ClusterBuilder::new().start();
-    login_session_works_on_every_node_until_the_password_changes(&cluster);
-    direct_replies_do_not_cross_vhosts(&cluster);
-    revoked_read_permission_cancels_consumers_of_every_queue_type(&cluster);
-    connection_and_channel_limits_count_across_the_cluster(&mut cluster);
+    e2e::scenarios!(
+        login_session_works_on_every_node_until_the_password_changes(&cluster),
+        direct_replies_do_not_cross_vhosts(&cluster),
+        revoked_read_permission_cancels_consumers_of_every_queue_type(&cluster),
+        connection_and_channel_limits_count_across_the_cluster(&mut cluster),
+    );
 }
 
 fn login_session_works_on_every_node_until_the_password_changes(cluster: &cluster::Cluster) {

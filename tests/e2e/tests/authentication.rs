@@ -291,11 +291,13 @@ impl Drop for Provider {
 #[test]
 fn oauth2_tokens_grant_access() {
     let Some((broker, mut provider)) = Provider::start_with_broker() else { return };
-    only_valid_tokens_are_accepted(&broker, &mut provider);
-    login_is_refused_if_browsers_would_drop_the_cookie(&broker, &mut provider);
-    new_token_applies_to_consumers_and_publishers(&broker, &mut provider);
-    connection_closes_when_its_token_expires_unless_renewed(&broker, &mut provider);
-    rotated_key_replaces_the_old_key(&broker, &mut provider);
+    e2e::scenarios!(
+        only_valid_tokens_are_accepted(&broker, &mut provider),
+        login_is_refused_if_browsers_would_drop_the_cookie(&broker, &mut provider),
+        new_token_applies_to_consumers_and_publishers(&broker, &mut provider),
+        connection_closes_when_its_token_expires_unless_renewed(&broker, &mut provider),
+        rotated_key_replaces_the_old_key(&broker, &mut provider),
+    );
 }
 
 fn only_valid_tokens_are_accepted(broker: &Broker, provider: &mut Provider) {

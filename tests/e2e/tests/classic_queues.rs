@@ -26,12 +26,12 @@ fn fill(cluster: &Cluster, node: usize, queue: &str, bodies: std::ops::Range<usi
 #[test]
 fn queues_are_usable_through_every_node() {
     let mut cluster = ClusterBuilder::new().start();
-    // This runs first, because placement depends on the queues that exist.
-    the_balanced_locator_spreads_all_but_exclusive_queues(&cluster);
-    every_operation_works_through_another_node(&cluster);
-    order_is_preserved_through_another_node(&cluster);
-    an_auto_delete_queue_can_be_redeclared_on_any_node_right_after_close_ok(&cluster);
-    node_deletes_its_transient_queues_when_it_stops(&mut cluster);
+    e2e::scenarios!(
+        every_operation_works_through_another_node(&cluster),
+        order_is_preserved_through_another_node(&cluster),
+        an_auto_delete_queue_can_be_redeclared_on_any_node_right_after_close_ok(&cluster),
+        node_deletes_its_transient_queues_when_it_stops(&mut cluster),
+    );
 }
 
 fn every_operation_works_through_another_node(cluster: &Cluster) {
@@ -96,9 +96,11 @@ fn order_is_preserved_through_another_node(cluster: &Cluster) {
 fn queues_recover_from_crashes_of_their_home_node() {
     let mut cluster = ClusterBuilder::new().start();
     declare_and_consume_fail_while_home_node_is_down(&mut cluster);
-    remote_publisher_gets_each_confirm_once_when_home_node_crashes(&mut cluster);
-    a_late_acknowledgement_settles_no_message_of_a_later_boot(&mut cluster);
-    messages_that_expire_while_the_node_is_down_follow_the_current_policy(&mut cluster);
+    e2e::scenarios!(
+        remote_publisher_gets_each_confirm_once_when_home_node_crashes(&mut cluster),
+        a_late_acknowledgement_settles_no_message_of_a_later_boot(&mut cluster),
+        messages_that_expire_while_the_node_is_down_follow_the_current_policy(&mut cluster),
+    );
 }
 
 fn declare_and_consume_fail_while_home_node_is_down(cluster: &mut Cluster) {
@@ -220,7 +222,9 @@ fn remote_publisher_gets_each_confirm_once_when_home_node_crashes(cluster: &mut 
     }
 }
 
-fn the_balanced_locator_spreads_all_but_exclusive_queues(cluster: &Cluster) {
+#[test]
+fn the_balanced_locator_spreads_all_but_exclusive_queues() {
+    let cluster = &ClusterBuilder::new().start();
     let balanced = table! { "x-queue-leader-locator" => "balanced" };
     let mut client = cluster.channel(0);
     let mut homes = |prefix: &str, flags| {

@@ -410,17 +410,21 @@ fn assert_reclaims_disk_space<S: Store>(cluster: &Cluster, count: u8, remove: im
 }
 
 fn store_is_deleted_backed_up_and_consumed<S: Store>() {
-    let cluster = start::<S>();
-    // This rule counts all discarded messages, so it comes first.
-    deletion_reclaims_disk_space_and_is_reported::<S>(&cluster);
-    S::create(&mut cluster.channel(0)).unwrap();
+    // The first counts all discarded messages of its nodes.
+    e2e::scenarios!(
+        deletion_reclaims_disk_space_and_is_reported::<S>(&start::<S>()),
+        store_is_consumed_and_backed_up::<S>(&start::<S>()),
+    );
+}
+
+fn store_is_consumed_and_backed_up<S: Store>(cluster: &Cluster) {
     if S::HAS_CONSUMERS {
-        cancelled_consumers_are_notified_counted_and_logged::<S>(&cluster);
+        cancelled_consumers_are_notified_counted_and_logged::<S>(cluster);
         S::create(&mut cluster.channel(0)).unwrap();
-        unread_deliveries_are_charged_to_the_memory_budget::<S>(&cluster);
-        S::recreate(&cluster);
+        unread_deliveries_are_charged_to_the_memory_budget::<S>(cluster);
+        S::recreate(cluster);
     }
-    backup_restores_the_store_and_its_messages::<S>(&cluster);
+    backup_restores_the_store_and_its_messages::<S>(cluster);
 }
 
 fn deletion_reclaims_disk_space_and_is_reported<S: Store>(cluster: &Cluster) {

@@ -72,8 +72,10 @@ fn dead_letters_outlast_a_full_or_unavailable_target() {
     let response = cluster.api(0).put("journals/j", &json!({ "node": "n0", "backup": "n1" }));
     assert_eq!(response.status, 201, "{}", response.text());
     pair::await_in_sync(&cluster, 0);
-    target_that_dead_letters_its_refusals_takes_over_each_message_once(&cluster);
-    pending_dead_letters_survive_a_source_restart_and_can_be_purged(&mut cluster);
+    e2e::scenarios!(
+        target_that_dead_letters_its_refusals_takes_over_each_message_once(&cluster),
+        pending_dead_letters_survive_a_source_restart_and_can_be_purged(&mut cluster),
+    );
 }
 
 fn pending_dead_letters_survive_a_source_restart_and_can_be_purged(cluster: &mut Cluster) {

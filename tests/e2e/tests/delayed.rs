@@ -96,12 +96,14 @@ fn delay_header(message: &Delivery) -> Option<i64> {
 #[test]
 fn messages_are_routed_when_due() {
     let node = NodeBuilder::new().start();
-    declaration_requires_a_valid_inner_type(&node);
-    messages_arrive_in_due_order_with_a_negated_header(&node);
-    mandatory_returns_only_messages_without_a_delay(&node);
-    expiration_starts_when_the_message_is_due(&node);
-    unroutable_due_message_goes_to_the_alternate_exchange(&node);
-    exchange_bindings_alternate_exchanges_and_dead_letters_are_delayed(&node);
+    e2e::scenarios!(
+        declaration_requires_a_valid_inner_type(&node),
+        messages_arrive_in_due_order_with_a_negated_header(&node),
+        mandatory_returns_only_messages_without_a_delay(&node),
+        expiration_starts_when_the_message_is_due(&node),
+        unroutable_due_message_goes_to_the_alternate_exchange(&node),
+        exchange_bindings_alternate_exchanges_and_dead_letters_are_delayed(&node),
+    );
 }
 
 fn declaration_requires_a_valid_inner_type(node: &Node) {
@@ -197,10 +199,12 @@ fn exchange_bindings_alternate_exchanges_and_dead_letters_are_delayed(node: &Nod
 #[test]
 fn delay_queue_holds_pending_messages() {
     let node = NodeBuilder::new().start();
-    pending_messages_are_replaced_and_cancelled_by_id(&node);
-    delay_queue_refuses_clients_and_is_not_exported(&node);
-    full_target_is_retried_without_affecting_other_targets(&node);
-    publishes_beyond_the_length_limit_are_nacked(&node);
+    e2e::scenarios!(
+        pending_messages_are_replaced_and_cancelled_by_id(&node),
+        delay_queue_refuses_clients_and_is_not_exported(&node),
+        full_target_is_retried_without_affecting_other_targets(&node),
+        publishes_beyond_the_length_limit_are_nacked(&node),
+    );
 }
 
 fn pending_messages_are_replaced_and_cancelled_by_id(node: &Node) {
@@ -222,8 +226,10 @@ fn pending_messages_are_replaced_and_cancelled_by_id(node: &Node) {
 #[test]
 fn pending_messages_are_replicated() {
     let (mut cluster, mut client) = start_cluster();
-    pending_messages_are_listed_cancelled_and_purged_through_a_follower(&cluster, &mut client);
-    pending_messages_fire_after_a_failover_and_a_cluster_restart(&mut cluster, &mut client);
+    e2e::scenarios!(
+        pending_messages_are_listed_cancelled_and_purged_through_a_follower(&cluster, &mut client),
+        pending_messages_fire_after_a_failover_and_a_cluster_restart(&mut cluster, &mut client),
+    );
 }
 
 fn pending_messages_are_listed_cancelled_and_purged_through_a_follower(

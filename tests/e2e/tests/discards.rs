@@ -70,11 +70,13 @@ fn await_balance(cluster: &Cluster, node: usize, queue: &str, expected: &Value) 
 #[test]
 fn each_discard_is_counted_and_listed_through_another_node() {
     let cluster = ClusterBuilder::new().size(2).start();
-    for kind in KINDS {
-        queues_list_their_discards(&cluster, kind);
-    }
-    exchanges_list_their_discards(&cluster);
-    a_new_virtual_host_has_no_discards_of_its_predecessor(&cluster);
+    e2e::scenarios!(
+        for kind in KINDS {
+            queues_list_their_discards(&cluster, kind);
+        },
+        exchanges_list_their_discards(&cluster),
+        a_new_virtual_host_has_no_discards_of_its_predecessor(&cluster),
+    );
 }
 
 fn queues_list_their_discards(cluster: &Cluster, kind: &str) {

@@ -154,8 +154,10 @@ type Request = fn(&mut Client) -> ClientResult<()>;
 #[test]
 fn requests_to_unavailable_queues_do_not_hang() {
     let mut cluster = ClusterBuilder::new().set("quorum_queue.publish_timeout", "1s").start();
-    deletion_of_an_unavailable_queue_succeeds_or_has_no_effect(&mut cluster);
-    requests_time_out_without_majority(&mut cluster);
+    e2e::scenarios!(
+        deletion_of_an_unavailable_queue_succeeds_or_has_no_effect(&mut cluster),
+        requests_time_out_without_majority(&mut cluster),
+    );
 }
 
 /// Requests fail with an error that names the queue instead of waiting indefinitely for a leader.

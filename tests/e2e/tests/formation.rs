@@ -178,8 +178,10 @@ fn a_restart_does_not_wait_for_a_node_that_is_down() {
 #[test]
 fn declarations_and_reply_addresses_are_usable_on_all_nodes() {
     let cluster = ClusterBuilder::new().start();
-    declarations_are_immediately_usable_on_other_nodes(&cluster);
-    a_direct_reply_reaches_its_requester_on_any_node(&cluster);
+    e2e::scenarios!(
+        declarations_are_immediately_usable_on_other_nodes(&cluster),
+        a_direct_reply_reaches_its_requester_on_any_node(&cluster),
+    );
 }
 
 fn declarations_are_immediately_usable_on_other_nodes(cluster: &Cluster) {

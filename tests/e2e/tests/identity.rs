@@ -222,8 +222,10 @@ fn single_node_recovers_from_permanent_majority_loss() {
 #[test]
 fn cluster_members_keep_their_identity() {
     let mut cluster = ClusterBuilder::new().start();
-    a_cold_backup_of_all_nodes_restores_without_reincarnation(&mut cluster);
-    a_lost_identity_is_refused_on_every_start(cluster.node(2));
+    e2e::scenarios!(
+        a_cold_backup_of_all_nodes_restores_without_reincarnation(&mut cluster),
+        a_lost_identity_is_refused_on_every_start(cluster.node(2)),
+    );
 }
 
 fn a_cold_backup_of_all_nodes_restores_without_reincarnation(cluster: &mut Cluster) {
@@ -288,8 +290,6 @@ fn a_node_of_an_earlier_cluster_is_refused_under_the_name_of_a_member() {
 #[test]
 fn a_single_node_protects_its_identity() {
     let mut node = node::NodeBuilder::new().start();
-    // This step expects the node's first boot.
-    a_damaged_identity_file_is_repaired_at_start_and_while_running(&mut node);
     reincarnate_validates_the_data_directory(&mut node);
     let mut client = e2e::cluster::channel(node.amqp).unwrap();
     client.declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
@@ -309,7 +309,9 @@ fn a_lost_identity_is_refused_on_every_start(node: &mut Node) {
     node.start();
 }
 
-fn a_damaged_identity_file_is_repaired_at_start_and_while_running(node: &mut Node) {
+#[test]
+fn a_damaged_identity_file_is_repaired_at_start_and_while_running() {
+    let node = &mut node::NodeBuilder::new().start();
     node.kill();
     fs::write(node.directory.join("identity"), "damaged").unwrap();
     node.start();

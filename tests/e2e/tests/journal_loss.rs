@@ -286,9 +286,11 @@ fn a_quorum_queue_whose_only_member_is_lost_can_be_deleted() {
 #[test]
 fn a_pair_replaces_a_copy_that_has_lost_data() {
     let mut cluster = start_pair(ClusterBuilder::new().set("journal.scrub_rate", "0"));
-    a_backup_that_lost_a_segment_while_running_does_not_take_over(&mut cluster);
-    an_earlier_copy_of_the_backup_does_not_take_over(&mut cluster);
-    an_incomplete_active_copy_is_replaced_from_the_backup(&mut cluster);
+    e2e::scenarios!(
+        a_backup_that_lost_a_segment_while_running_does_not_take_over(&mut cluster),
+        an_earlier_copy_of_the_backup_does_not_take_over(&mut cluster),
+        an_incomplete_active_copy_is_replaced_from_the_backup(&mut cluster),
+    );
 }
 
 fn a_backup_that_lost_a_segment_while_running_does_not_take_over(cluster: &mut Cluster) {

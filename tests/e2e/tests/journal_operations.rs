@@ -91,8 +91,10 @@ fn drained_node_switches_over_and_can_be_forgotten() {
 #[test]
 fn the_only_current_copy_is_protected() {
     let mut cluster = start_pair(ClusterBuilder::new());
-    a_node_with_the_only_newest_copy_is_not_forgotten(&mut cluster);
-    the_last_copy_of_a_journal_is_not_given_up_by_accident(&mut cluster);
+    e2e::scenarios!(
+        a_node_with_the_only_newest_copy_is_not_forgotten(&mut cluster),
+        the_last_copy_of_a_journal_is_not_given_up_by_accident(&mut cluster),
+    );
 }
 
 fn a_node_with_the_only_newest_copy_is_not_forgotten(cluster: &mut Cluster) {
@@ -262,7 +264,7 @@ fn saved_copy_can_be_restored_as_last_resort() {
     assert!(inspected.stdout.contains("saved copy\t1-1\tsequence 1\t"), "{inspected:?}");
     // A crashed node holds the lock until its lease expires.
     until("the lock is free", || cluster.api(1).get_json("activation/j")["lock"].is_null());
-    let restore = ["journal", "restore-copy", "j", "1"];
+    let restore = ["journal", "restore_copy", "j", "1"];
     let refused = leveretctl(&cluster.api(1), &restore);
     assert_eq!(refused.code, 65, "{refused:?}");
     assert!(refused.error.contains("all messages confirmed after"), "{}", refused.error);

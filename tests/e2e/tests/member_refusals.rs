@@ -33,6 +33,7 @@ const CLASSIC_QUEUE: &str =
     "Queue 'classic' in virtual host '/' is a classic queue, which has no members";
 const UNKNOWN_NODE: &str = "Node leveret@n9 is not a member of the cluster";
 
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 pub(crate) fn refusal_cases() -> Vec<RefusalCase> {
     let case = |method, path, body, status, reason, cli_args, exit_code, error| RefusalCase {
         method,

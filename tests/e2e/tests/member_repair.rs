@@ -131,8 +131,10 @@ fn unreplicated_data_of_a_wiped_node_is_recreated_or_reported() {
     cluster.kill(2);
     cluster.node(2).wipe();
     cluster.start(2);
-    classic_queue_returns_empty_with_its_bindings(&cluster);
-    lost_queue_and_journal_name_the_remedy(&cluster);
+    e2e::scenarios!(
+        classic_queue_returns_empty_with_its_bindings(&cluster),
+        lost_queue_and_journal_name_the_remedy(&cluster),
+    );
     cluster.channel(0).declare_queue(1, "q", DURABLE, &arguments).unwrap();
 }
 

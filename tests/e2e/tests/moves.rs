@@ -60,10 +60,12 @@ fn await_end(cluster: &Cluster, node: usize, path: &str, state: &str) -> Value {
 #[test]
 fn messages_move_between_nodes() {
     let cluster = ClusterBuilder::new().start();
-    selected_and_cancelled_moves_leave_other_messages_untouched(&cluster);
-    concurrent_moves_between_all_queue_types_duplicate_nothing(&cluster);
-    message_of_the_maximum_size_is_browsed_and_moved(&cluster);
-    full_target_keeps_its_messages_whatever_its_overflow_mode(&cluster);
+    e2e::scenarios!(
+        selected_and_cancelled_moves_leave_other_messages_untouched(&cluster),
+        concurrent_moves_between_all_queue_types_duplicate_nothing(&cluster),
+        message_of_the_maximum_size_is_browsed_and_moved(&cluster),
+        full_target_keeps_its_messages_whatever_its_overflow_mode(&cluster),
+    );
 }
 
 fn full_target_keeps_its_messages_whatever_its_overflow_mode(cluster: &Cluster) {

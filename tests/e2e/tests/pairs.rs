@@ -55,8 +55,10 @@ fn verify(report: &WorkloadReport) {
 #[test]
 fn pair_survives_crashes_of_the_active_node() {
     let mut cluster = start_pair(ClusterBuilder::new());
-    backup_takes_over_when_active_node_crashes_under_load(&mut cluster);
-    repeated_failovers_lose_no_messages(&mut cluster);
+    e2e::scenarios!(
+        backup_takes_over_when_active_node_crashes_under_load(&mut cluster),
+        repeated_failovers_lose_no_messages(&mut cluster),
+    );
 }
 
 fn backup_takes_over_when_active_node_crashes_under_load(cluster: &mut Cluster) {
@@ -93,9 +95,11 @@ fn repeated_failovers_lose_no_messages(cluster: &mut Cluster) {
 #[test]
 fn pair_survives_failures_of_the_backup_and_switches_over() {
     let mut cluster = start_pair(ClusterBuilder::new());
-    frozen_backup_delays_confirms_until_timeout(&mut cluster);
-    crashed_backup_resyncs_after_restart(&mut cluster);
-    clean_stop_switches_over(&mut cluster);
+    e2e::scenarios!(
+        frozen_backup_delays_confirms_until_timeout(&mut cluster),
+        crashed_backup_resyncs_after_restart(&mut cluster),
+        clean_stop_switches_over(&mut cluster),
+    );
 }
 
 /// Confirms are delayed only until the active node continues without the unresponsive backup.

@@ -336,6 +336,7 @@ fn delete_and_purge_do_not_dead_letter() {
 }
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn invalid_queue_operations_are_refused() {
     let broker = Broker::start();
     let vhost = broker.vhost.clone();

@@ -35,14 +35,18 @@ fn fill(client: &mut Client, queue: &str, bodies: impl Iterator<Item = String>) 
 #[test]
 fn queues_are_usable_through_every_node() {
     let cluster = ClusterBuilder::new().start();
-    every_operation_works_through_every_node(&cluster);
-    properties_and_large_bodies_cross_nodes_unchanged(&cluster);
+    e2e::scenarios!(
+        every_operation_works_through_every_node(&cluster),
+        properties_and_large_bodies_cross_nodes_unchanged(&cluster),
+    );
     publish_order_is_preserved_between_any_two_nodes(&cluster);
-    consumers_on_three_nodes_share_a_queue(&cluster);
-    queue_deletion_cancels_consumers_on_all_nodes(&cluster);
-    single_active_consumer_fails_over_between_nodes(&cluster);
-    deletion_resolves_pending_confirms_and_redeclare_starts_empty(&cluster);
-    publishes_to_queues_with_different_leaders_are_confirmed_once(&cluster);
+    e2e::scenarios!(
+        consumers_on_three_nodes_share_a_queue(&cluster),
+        queue_deletion_cancels_consumers_on_all_nodes(&cluster),
+        single_active_consumer_fails_over_between_nodes(&cluster),
+        deletion_resolves_pending_confirms_and_redeclare_starts_empty(&cluster),
+        publishes_to_queues_with_different_leaders_are_confirmed_once(&cluster),
+    );
 }
 
 fn every_operation_works_through_every_node(cluster: &Cluster) {
@@ -211,9 +215,11 @@ fn single_active_consumer_fails_over_between_nodes(cluster: &Cluster) {
 #[test]
 fn rejected_messages_are_retried_or_dead_lettered() {
     let mut cluster = ClusterBuilder::new().start();
-    poison_message_is_dead_lettered_at_delivery_limit(&cluster);
-    delayed_retry_backs_off_requeued_messages(&cluster);
-    at_least_once_dead_letters_survive_leader_crash(&mut cluster);
+    e2e::scenarios!(
+        poison_message_is_dead_lettered_at_delivery_limit(&cluster),
+        delayed_retry_backs_off_requeued_messages(&cluster),
+        at_least_once_dead_letters_survive_leader_crash(&mut cluster),
+    );
 }
 
 fn poison_message_is_dead_lettered_at_delivery_limit(cluster: &Cluster) {

@@ -69,12 +69,14 @@ fn depth(client: &mut Client, queue: &str) -> u32 {
 #[test]
 fn consumers_and_acknowledgements_work_across_nodes() {
     let cluster = ClusterBuilder::new().start();
-    acks_before_channel_close_are_applied(&cluster);
-    cancel_preserves_in_flight_deliveries(&cluster);
-    requeued_message_is_delivered_next(&cluster);
-    consumer_timeout_cancels_and_requeues(&cluster);
-    single_active_consumer_fails_over_on_timeout(&cluster);
-    higher_priority_becomes_single_active_consumer(&cluster);
+    e2e::scenarios!(
+        acks_before_channel_close_are_applied(&cluster),
+        cancel_preserves_in_flight_deliveries(&cluster),
+        requeued_message_is_delivered_next(&cluster),
+        consumer_timeout_cancels_and_requeues(&cluster),
+        single_active_consumer_fails_over_on_timeout(&cluster),
+        higher_priority_becomes_single_active_consumer(&cluster),
+    );
 }
 
 fn acks_before_channel_close_are_applied(cluster: &Cluster) {
@@ -128,8 +130,10 @@ fn cancel_preserves_in_flight_deliveries(cluster: &Cluster) {
 #[test]
 fn queue_defaults_and_expiry_apply_on_all_nodes() {
     let cluster = ClusterBuilder::new().start();
-    queue_expiry_counts_from_last_use(&cluster);
-    vhost_default_queue_type_applies_on_all_nodes(&cluster);
+    e2e::scenarios!(
+        queue_expiry_counts_from_last_use(&cluster),
+        vhost_default_queue_type_applies_on_all_nodes(&cluster),
+    );
 }
 
 fn queue_expiry_counts_from_last_use(cluster: &Cluster) {
@@ -178,11 +182,11 @@ fn queue_expiry_counts_from_last_use(cluster: &Cluster) {
 #[test]
 fn messages_expire_and_are_dead_lettered_across_nodes() {
     let cluster = ClusterBuilder::new().start();
-    // This runs first, because it measures whole journals.
-    disk_space_of_expired_messages_is_reclaimed(&cluster);
-    cycle_detection_does_not_affect_other_targets(&cluster);
-    dead_lettering_preserves_order(&cluster);
-    dead_lettering_continues_during_membership_changes(&cluster);
+    e2e::scenarios!(
+        cycle_detection_does_not_affect_other_targets(&cluster),
+        dead_lettering_preserves_order(&cluster),
+        dead_lettering_continues_during_membership_changes(&cluster),
+    );
 }
 
 fn cycle_detection_does_not_affect_other_targets(cluster: &Cluster) {
@@ -434,10 +438,10 @@ fn old_unacked_message_does_not_block_reclaim_across_restarts() {
 #[test]
 fn nodes_report_and_release_their_resources() {
     let cluster = ClusterBuilder::new().start();
-    // This runs first, because it counts the queues of a node.
-    per_object_metrics_are_well_formed(&cluster);
-    queue_churn_leaks_no_file_descriptors(&cluster);
-    idle_cluster_does_not_write_to_disk(&cluster);
+    e2e::scenarios!(
+        queue_churn_leaks_no_file_descriptors(&cluster),
+        idle_cluster_does_not_write_to_disk(&cluster),
+    );
 }
 
 fn idle_cluster_does_not_write_to_disk(cluster: &Cluster) {
@@ -459,7 +463,9 @@ fn idle_cluster_does_not_write_to_disk(cluster: &Cluster) {
     }
 }
 
-fn disk_space_of_expired_messages_is_reclaimed(cluster: &Cluster) {
+#[test]
+fn disk_space_of_expired_messages_is_reclaimed() {
+    let cluster = &ClusterBuilder::new().start();
     let total = scaled_count(10_000, 1_000_000);
     let arguments = quorum_with(table! {
         "x-message-ttl" => 100,
@@ -490,12 +496,12 @@ fn disk_space_of_expired_messages_is_reclaimed(cluster: &Cluster) {
 #[test]
 fn queues_that_are_deleted_while_a_node_is_down_stay_deleted() {
     let mut cluster = ClusterBuilder::new().start();
-    // This runs first, because it expects a cluster without queues.
-    queue_churn_during_node_restarts_leaves_no_queues(&mut cluster);
     restarted_node_learns_of_queue_deletion(&mut cluster);
 }
 
-fn queue_churn_during_node_restarts_leaves_no_queues(cluster: &mut Cluster) {
+#[test]
+fn queue_churn_during_node_restarts_leaves_no_queues() {
+    let cluster = &mut ClusterBuilder::new().start();
     let (clients, queues_per_client) = (scaled_count(4, 20), scaled_count(15, 250));
     let addresses = cluster.addresses();
     std::thread::scope(|scope| {
@@ -637,7 +643,9 @@ fn queue_churn_leaks_no_file_descriptors(cluster: &Cluster) {
     }
 }
 
-fn per_object_metrics_are_well_formed(cluster: &Cluster) {
+#[test]
+fn per_object_metrics_are_well_formed() {
+    let cluster = &ClusterBuilder::new().start();
     let mut client = cluster.channel(1);
     for queue in ["one", "two", "t\"h\\ree"] {
         declare(cluster, queue, &quorum_arguments());

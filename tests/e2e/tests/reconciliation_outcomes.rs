@@ -196,8 +196,10 @@ fn outcomes_with_five_nodes() {
     let mut cluster = setup.set(&format!("{CONFIG_PREFIX}.trigger_interval"), "300ms").start();
     drained_leader_leaves_reconciliation_to_its_successor(&cluster);
     let queues = declare_until_on(&cluster, "n4", 3);
-    partitioned_member_blocks_growth_until_it_rejoins(&mut cluster, &queues);
-    members_of_two_forgotten_nodes_are_removed(&mut cluster, &queues);
+    e2e::scenarios!(
+        partitioned_member_blocks_growth_until_it_rejoins(&mut cluster, &queues),
+        members_of_two_forgotten_nodes_are_removed(&mut cluster, &queues),
+    );
 }
 
 fn set_target(cluster: &Cluster, policy: &str, pattern: &str, size: u64) {

@@ -70,8 +70,10 @@ fn the_next_active_consumer_gets_requeued_messages_first() {
 #[test]
 fn messages_return_when_their_holder_times_out_or_leaves() {
     let mut cluster = ClusterBuilder::new().start();
-    the_consumer_timeout_applies_to_basic_get(&cluster);
-    draining_or_killing_a_node_keeps_the_order_and_the_delivery_limit(&mut cluster);
+    e2e::scenarios!(
+        the_consumer_timeout_applies_to_basic_get(&cluster),
+        draining_or_killing_a_node_keeps_the_order_and_the_delivery_limit(&mut cluster),
+    );
 }
 
 fn draining_or_killing_a_node_keeps_the_order_and_the_delivery_limit(cluster: &mut Cluster) {

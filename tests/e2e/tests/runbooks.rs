@@ -264,14 +264,5 @@ fn upgrades_keep_confirmed_messages() {
         for load in loads {
             load.finish(SYNC_TIMEOUT).assert_valid();
         }
-
-        let storage = tempfile::tempdir().unwrap();
-        runbook.set("BACKUP", storage.path().join("backup"));
-        runbook.run("Back up the old version");
-        drop(cluster);
-        let cluster = ClusterBuilder::new().start();
-        runbook.target(&cluster, 0);
-        runbook.run("Restore into the new version");
-        assert_ten_messages(&cluster, 0);
     });
 }

@@ -217,12 +217,14 @@ fn assert_unchanged(messages: &[Delivery], route: (&str, &str)) {
 #[test]
 fn shovels_follow_their_definitions() {
     let node = NodeBuilder::new().start();
-    exchange_shovel_filters_by_key_and_adds_forward_headers(&node);
-    local_shovel_keeps_order_and_properties(&node);
-    delete_after_forwards_exactly_the_requested_messages(&node);
-    deleted_destination_is_declared_again(&node);
-    exported_shovel_runs_after_an_import(&node);
-    policymaker_cannot_log_in_as_guest_over_loopback(&node);
+    e2e::scenarios!(
+        exchange_shovel_filters_by_key_and_adds_forward_headers(&node),
+        local_shovel_keeps_order_and_properties(&node),
+        delete_after_forwards_exactly_the_requested_messages(&node),
+        deleted_destination_is_declared_again(&node),
+        exported_shovel_runs_after_an_import(&node),
+        policymaker_cannot_log_in_as_guest_over_loopback(&node),
+    );
 }
 
 fn local_shovel_keeps_order_and_properties(node: &Node) {
@@ -285,8 +287,10 @@ fn exchange_shovel_filters_by_key_and_adds_forward_headers(node: &Node) {
 #[test]
 fn shovels_connect_to_another_broker() {
     let (near, far) = (NodeBuilder::new().start(), NodeBuilder::new().start());
-    remote_shovels_push_and_pull(&near, &far);
-    remote_ends_are_listed_limited_and_closed(&near, &far);
+    e2e::scenarios!(
+        remote_shovels_push_and_pull(&near, &far),
+        remote_ends_are_listed_limited_and_closed(&near, &far),
+    );
 }
 
 fn remote_shovels_push_and_pull(near: &Node, far: &Node) {
@@ -366,11 +370,13 @@ fn deleted_destination_is_declared_again(node: &Node) {
 #[test]
 fn blocked_shovels_lose_nothing() {
     let node = NodeBuilder::new().start();
-    deleted_predeclared_destination_blocks_the_shovel_and_loses_nothing(&node);
-    alarm_blocks_the_shovel_from_its_first_message(&node);
-    shovel_stops_while_its_creator_lacks_a_permission(&node);
-    stalled_shovel_holds_a_bounded_number_of_large_messages(&node);
-    full_destination_is_retried_with_backoff(&node);
+    e2e::scenarios!(
+        deleted_predeclared_destination_blocks_the_shovel_and_loses_nothing(&node),
+        alarm_blocks_the_shovel_from_its_first_message(&node),
+        shovel_stops_while_its_creator_lacks_a_permission(&node),
+        stalled_shovel_holds_a_bounded_number_of_large_messages(&node),
+        full_destination_is_retried_with_backoff(&node),
+    );
     waiting_source_does_not_expire(&node);
 }
 

@@ -112,8 +112,10 @@ pub(crate) fn metric(cluster: &Cluster, node: usize, family: &str, label: &str) 
 #[test]
 fn traffic_is_reported() {
     let cluster = ClusterBuilder::new().start();
-    messages_are_counted_once_for_every_queue_type(&cluster);
-    priorities_and_bytes_are_reported_through_other_nodes(&cluster);
+    e2e::scenarios!(
+        messages_are_counted_once_for_every_queue_type(&cluster),
+        priorities_and_bytes_are_reported_through_other_nodes(&cluster),
+    );
 }
 
 fn messages_are_counted_once_for_every_queue_type(cluster: &Cluster) {
@@ -242,8 +244,10 @@ fn message_ages_survive_failover_and_restart() {
 fn journal_writes_and_outages_are_reported() {
     let mut cluster = ClusterBuilder::new().start();
     declare_queues(&cluster);
-    io_of_named_journals_is_counted_on_both_nodes(&cluster);
-    unavailable_queues_and_nodes_do_not_report_zeros(&mut cluster);
+    e2e::scenarios!(
+        io_of_named_journals_is_counted_on_both_nodes(&cluster),
+        unavailable_queues_and_nodes_do_not_report_zeros(&mut cluster),
+    );
 }
 
 fn unavailable_queues_and_nodes_do_not_report_zeros(cluster: &mut Cluster) {

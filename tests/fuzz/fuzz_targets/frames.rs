@@ -6,7 +6,7 @@
 
 use amqp_codec::content::{ContentHeader, MessageAssembler};
 use amqp_codec::frame::{self, FrameKind};
-use amqp_codec::properties::Properties;
+use message::properties::Properties;
 use amqp_codec::{ack, deliver, method, publish};
 use bytes::BytesMut;
 
@@ -29,7 +29,7 @@ fn read_frames(bytes: &[u8], frame_max: u32) {
                 let first = first.expect("the frame is complete");
                 let parsed = publish::parse(&first.payload).expect("seen by the fast path");
                 assert_eq!(parsed.route, complete.message.route());
-                let _ = Properties::parse(complete.message.properties());
+                let _ = Properties::parse(complete.message.encoded_properties());
                 continue;
             }
         }

@@ -177,9 +177,9 @@ impl ScriptedBroker<'_> {
             let mut table = FieldTable::default();
             let long = vec![7; self.choices.below(9000)];
             table.insert("x-death".into(), AMQPValue::LongString(long.into()));
-            let table = amqp_codec::table::encode(&table);
+            let table = message::table::encode(&table);
             let headers = Some(&table[4..]);
-            amqp_codec::properties::Properties { headers, ..Default::default() }.encode()
+            message::properties::Properties { headers, ..Default::default() }.encode()
         } else {
             vec![0, 0]
         };

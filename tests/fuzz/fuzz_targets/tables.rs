@@ -2,8 +2,8 @@
 
 #![no_main]
 
-use amqp_codec::properties::Properties;
-use amqp_codec::table;
+use message::properties::Properties;
+use message::table;
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
     let entry_count = table::entries(bytes).count();

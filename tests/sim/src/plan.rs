@@ -92,7 +92,7 @@ impl Plan {
             format!("{reconciliation}.trigger_interval=500ms"),
             format!("{reconciliation}.target_group_size={group_size}"),
         ];
-        let pair = (0..nodes).choose_multiple(&mut rand::rng(), 2).try_into().ok();
+        let pair = (0..nodes).sample(&mut rand::rng(), 2).try_into().ok();
         // Separate generators leave the runs without these workloads unaffected.
         let mut delayed_rng = SimRng(!seed);
         let mut shovel_rng = SimRng((!seed).rotate_left(32) ^ u64::from_be_bytes(*b"shovels!"));
@@ -160,11 +160,17 @@ impl Plan {
 
     /// Returns the time after which a quorum queue nacks a publish, in milliseconds.
     pub(crate) fn publish_timeout_ms(&self) -> u64 {
-        let seconds = self.settings.iter().find_map(|setting| {
-            let value = setting.strip_prefix("quorum_queue.publish_timeout=")?;
-            value.strip_suffix('s')?.parse::<u64>().ok()
-        });
-        seconds.expect("the plan sets a publish timeout") * 1000
+        self.seconds("quorum_queue.publish_timeout=") * 1000
+    }
+
+    /// How long an absent node keeps its consumers and temporary queues.
+    pub(crate) fn grace_period_ms(&self) -> u64 {
+        self.seconds("quorum_queue.consumer_disconnected_timeout=") * 1000
+    }
+
+    fn seconds(&self, prefix: &str) -> u64 {
+        let mut values = self.settings.iter().filter_map(|setting| setting.strip_prefix(prefix));
+        values.find_map(|it| it.strip_suffix('s')?.parse().ok()).expect("the plan sets this key")
     }
 
     /// Returns the configuration of `node` in a cluster of `members`.

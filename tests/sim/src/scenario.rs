@@ -43,6 +43,7 @@ pub(crate) async fn run(plan: Plan) {
 }
 
 /// Runs the clients during and after the faults, and disconnects them at the end.
+#[expect(clippy::too_many_lines, reason = "a list of workloads")]
 async fn run_workloads(operator: &Operator) {
     let mut flows = vec![Flow::declare(operator, "flow0".into(), QueueKind::Quorum).await];
     let kind = operator.plan.pair.map_or(operator.random_kind(), |_| QueueKind::Paired);

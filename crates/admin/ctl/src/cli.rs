@@ -147,7 +147,7 @@ impl Arguments {
 #[derive(Debug, Args)]
 pub struct LossOptions {
     /// Print what the command would do, and a token for `--shown`, without changing anything.
-    #[arg(long = "dry-run", alias = "dry_run")]
+    #[arg(long = "dry-run")]
     pub dry_run: bool,
     /// Remove no other messages than those that `--dry-run` or a listing showed with this token.
     #[arg(long, value_name = "TOKEN")]

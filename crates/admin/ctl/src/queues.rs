@@ -14,6 +14,7 @@ use crate::output::parse_json;
 use crate::run::CommandContext;
 use crate::{columns, discards, list, moves};
 
+#[expect(clippy::too_many_lines, reason = "an arm for each command")]
 pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &QueueCommand) -> Result<()> {
     let vhost = &cx.arguments.vhost;
     match command {

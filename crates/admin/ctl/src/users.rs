@@ -16,6 +16,7 @@ use crate::output::parse_json;
 use crate::run::CommandContext;
 use crate::{columns, password};
 
+#[expect(clippy::too_many_lines, reason = "an arm for each command")]
 pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &UserCommand) -> Result<()> {
     let vhost = &cx.arguments.vhost;
     match command {

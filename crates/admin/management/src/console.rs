@@ -1,4 +1,4 @@
-//! Embeds the files of the web console, which `make console` builds into `console/dist`.
+//! Embeds the files of the web console, which are built into `console/dist`.
 
 use std::borrow::Cow;
 
@@ -6,18 +6,8 @@ use std::borrow::Cow;
 /// of their content.
 pub(crate) const INDEX: &str = "index.html";
 
-/// The entry page of a build without the console.
-const PLACEHOLDER: &str = "<!doctype html>
-<html lang=en>
-<title>Leveret</title>
-<h1>This build of Leveret has no web console</h1>
-<p>The HTTP API is available. To add the console, run <code>make build</code> in the source tree and
-restart the node with the new binary.
-";
-
 #[derive(rust_embed::RustEmbed)]
 #[folder = "console/dist"]
-#[allow_missing = true]
 struct Dist;
 
 /// A file of the console.
@@ -27,14 +17,9 @@ pub(crate) struct File {
     pub(crate) content: Cow<'static, [u8]>,
 }
 
-/// Returns the file called `name`, which may be untrusted. [`INDEX`] always exists: if the console
-/// has not been built, it explains how to build it.
+/// Returns the file called `name`, which may be untrusted.
 pub(crate) fn file(name: &str) -> Option<File> {
-    let content = match Dist::get(name) {
-        Some(file) => file.data,
-        None if name == INDEX => Cow::Borrowed(PLACEHOLDER.as_bytes()),
-        None => return None,
-    };
+    let content = Dist::get(name)?.data;
     let content_type = match name.rsplit('.').next() {
         Some("html") => "text/html; charset=utf-8",
         Some("js") => "text/javascript; charset=utf-8",

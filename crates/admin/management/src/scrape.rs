@@ -65,7 +65,7 @@ pub(crate) async fn may_see_names(node: &dyn AdminApi, request: &Parts) -> ApiRe
 
 /// Handles a scrape request.
 pub(crate) async fn handle(node: Arc<dyn AdminApi>, request: &Parts, has_names: bool) -> Response {
-    let query = Query::parse(request.uri.query().unwrap_or_default());
+    let query = Query::new(request.uri.clone());
     if !matches!(request.method, Method::GET | Method::HEAD) {
         return StatusCode::METHOD_NOT_ALLOWED.into_response();
     }
@@ -113,8 +113,8 @@ fn parse_selection(query: &Query) -> Result<Selection, String> {
         ),
     };
     Ok(Selection {
-        families: query.get_all("family").iter().cloned().collect(),
-        vhosts: query.get_all("vhost").to_vec(),
+        families: query.get_all("family").map(str::to_owned).collect(),
+        vhosts: query.get_all("vhost").map(str::to_owned).collect(),
         queue,
     })
 }

@@ -23,15 +23,12 @@ use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::address::ClientAddress;
 use model::counters::{GlobalCounters, QueueExchangeCounter};
-use model::groups::{GroupList, MemberPage, ParkedAction};
+use model::groups::ParkedAction;
 use model::id::{NodeId, QueueId, Seq};
-use model::scheduling::{GroupId, GroupSelection};
 use model::stream::{OffsetCommand, OffsetReply};
-use model::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
 
 use crate::browse::{BrowseError, BrowseQuery, BrowsedMessage, Page};
 use crate::cluster_stats::{self, ClusterStats, NodeNames};
-use crate::delayed::{DelayedPage, DelayedQuery};
 use crate::member_health::ClusterHealth;
 use crate::members::MemberChangeResult;
 use crate::moves::{MoveRequest, MoveStatus};
@@ -45,6 +42,8 @@ use crate::view::reconciliation::{PlanReport, ReconciliationReport};
 use crate::view::report::NodeReport;
 
 /// Management operations on a running node.
+///
+/// A new operation is a [request](crate::request), not a further method.
 ///
 /// Any returned future may be dropped. A change that has started may then complete or not, as after
 /// a lost connection.
@@ -158,12 +157,6 @@ pub trait AdminApi: Nodes + Send + Sync {
     /// Returns the Raft status of each member of a quorum queue.
     fn quorum_status(&self, queue: QueueId) -> BoxFuture<'_, Vec<MemberReport>>;
 
-    /// Transfers the leadership of a quorum queue.
-    ///
-    /// # Errors
-    /// Fails if `to` is not a member or does not become the leader.
-    fn transfer_leadership(&self, queue: QueueId, to: NodeId) -> Answer<'_, ()>;
-
     /// Acquires the cluster-wide rebalance lock and returns the token for renewing and releasing
     /// it. The lock expires unless it is renewed.
     ///
@@ -211,23 +204,9 @@ pub trait AdminApi: Nodes + Send + Sync {
     /// Reads a page of messages from a queue of any type, on any node, without changing them.
     fn browse(&self, query: BrowseQuery) -> BoxFuture<'_, Result<Page, BrowseError>>;
 
-    /// Lists unacknowledged messages of a queue of any type, on any node. Wakes a hibernating queue
-    /// only if it has no leader, and may therefore be served by a deposed leader.
-    fn unacknowledged(&self, query: UnacknowledgedQuery) -> Answer<'_, UnacknowledgedPage>;
-
-    /// The hash under which queues store a group key.
-    fn group_id(&self, key: &[u8]) -> GroupId;
-
-    /// Lists message groups with their keys, through any node. `None` if the queue has no groups.
-    fn groups(&self, queue: QueueId, selection: GroupSelection) -> Answer<'_, Option<GroupList>>;
-
-    /// Like [`Self::groups`], for the messages of one group from `first` on.
-    fn group_members(
-        &self,
-        queue: QueueId,
-        id: GroupId,
-        first: Seq,
-    ) -> Answer<'_, Option<MemberPage>>;
+    /// The node that leads or hosts a queue. Wakes a hibernating queue only if it has no leader, and
+    /// may therefore return a deposed one.
+    fn find_server(&self, queue: QueueId) -> BoxFuture<'_, Option<NodeId>>;
 
     /// Deletes those of `seqs` that are ready or wait for a retry, in this order, from a classic or
     /// quorum queue. Returns them once the deletion is durable.
@@ -261,9 +240,6 @@ pub trait AdminApi: Nodes + Send + Sync {
     /// 404 if the queue does not exist. 400 if it is not a stream, or if the name or offset to set is
     /// invalid. 503 if no majority responds in time; a change may then still take effect.
     fn stream_offsets(&self, queue: QueueId, command: OffsetCommand) -> Answer<'_, OffsetReply>;
-
-    /// Lists the pending messages of a delay queue in due order.
-    fn delayed_messages(&self, query: DelayedQuery) -> Answer<'_, DelayedPage>;
 
     /// Removes a message from a delay queue. Returns `false` if it is unknown or already due.
     ///
@@ -370,6 +346,24 @@ pub trait AdminApi: Nodes + Send + Sync {
 }
 
 impl dyn AdminApi {
+    /// Runs a request on the node that leads or hosts `queue`.
+    pub async fn call_queue_server<R: Request>(&self, queue: QueueId, request: R) -> Outcome<R> {
+        let server = self.find_server(queue).await.ok_or(BrowseError::NoLeader)?;
+        let reply = self.send(server, request.into(), R::TIMEOUT).await;
+        let unreachable = |_| BrowseError::Unreachable(self.state().node_name(server));
+        Payload::decode_outcome(reply.map_err(unreachable)?)
+    }
+
+    /// Like [`Self::call_queue_server`], for a request whose `None` means that the node has stopped
+    /// serving the queue.
+    pub async fn read_queue<T>(
+        &self,
+        queue: QueueId,
+        request: impl Request<Response = Option<T>>,
+    ) -> Result<T, Refusal> {
+        Ok(self.call_queue_server(queue, request).await?.ok_or(BrowseError::NoLeader)?)
+    }
+
     /// Like [`AdminApi::send_audited`], and decodes the outcome.
     pub async fn call_audited<R: Request>(
         &self,

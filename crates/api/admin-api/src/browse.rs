@@ -9,8 +9,8 @@
 //!
 //! Integers are little-endian.
 
-use amqp_codec::properties::Properties;
 use bytes::{Buf as _, BufMut as _, Bytes};
+use message::properties::MessageExt as _;
 pub use metadata::objects::parameter::RESTORE_PARAMETER;
 use model::DecodeError;
 use model::cursor::{Cursor, SeqRange};
@@ -34,13 +34,13 @@ pub struct BrowseQuery {
 /// The state of a message in its queue. The last four are pending dead letters, by reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MessageState {
-    Ready,
-    Unacknowledged,
-    Delayed,
-    Rejected,
-    Expired,
-    MaxLen,
-    DeliveryLimit,
+    Ready = 0,
+    Unacknowledged = 1,
+    Delayed = 2,
+    Rejected = 3,
+    Expired = 4,
+    MaxLen = 5,
+    DeliveryLimit = 6,
 }
 
 impl MessageState {
@@ -174,7 +174,9 @@ impl Page {
     pub fn decode_checked(bytes: Bytes) -> Result<Self, String> {
         let page = Self::decode(bytes).map_err(|error| error.to_string())?;
         for entry in &page.messages {
-            Properties::parse(entry.message.properties())
+            entry
+                .message
+                .check_properties()
                 .map_err(|error| format!("message {}: {error}", entry.seq.0))?;
         }
         Ok(page)
@@ -196,6 +198,12 @@ pub enum BrowseError {
     /// Occurs only if the request has a strict limit.
     #[error("the next message has {0} bytes, which exceeds the limit of the request")]
     TooLarge(u64),
+}
+
+impl From<BrowseError> for model::refusal::Refusal {
+    fn from(error: BrowseError) -> Self {
+        Self::unavailable(error.to_string())
+    }
 }
 
 /// Returns the length to truncate `body` to, such that valid UTF-8 stays valid.

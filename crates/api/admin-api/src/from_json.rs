@@ -1,8 +1,8 @@
 //! Converts JSON from clients to AMQP values. Errors are texts for the client.
 
 use amq_protocol_types::{AMQPValue, FieldArray, FieldTable, LongString, ShortString};
-use amqp_codec::properties::Properties;
-use amqp_codec::table::MAX_DEPTH;
+use message::properties::Properties;
+use message::table::MAX_DEPTH;
 use serde_json::{Map, Value};
 
 /// Converts the field `key` to a string. Numbers and booleans are accepted.
@@ -88,7 +88,7 @@ pub fn properties(
         number(key)?.map(u8::try_from).transpose().map_err(|_| format!("{key} must be 0 to 255"))
     };
     let timestamp = number("timestamp")?.map(u64::try_from).transpose();
-    let headers = headers.map(amqp_codec::table::encode);
+    let headers = headers.map(message::table::encode);
     Ok(Properties::encode(&Properties {
         content_type: text("content_type")?.as_deref(),
         content_encoding: text("content_encoding")?.as_deref(),

@@ -1,12 +1,12 @@
 //! Selects messages by an ID or a header value.
 
-use amqp_codec::properties::Properties;
-use amqp_codec::table;
+use message::properties::{MessageExt as _, Properties};
+use message::table;
 use model::message::Message;
 use serde::{Deserialize, Serialize};
 
 /// Values that a message must all have, exactly. The default selects every message.
-#[derive(Debug, Clone, Default, Serialize, Deserialize, utoipa::IntoParams)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct MessageSelector {
     /// The message ID, the correlation ID or the value of a header other than `BCC`. An integer
@@ -23,8 +23,7 @@ pub struct MessageSelector {
 impl MessageSelector {
     /// Does not read the body.
     pub fn matches(&self, message: &Message) -> bool {
-        let Properties { message_id, correlation_id, headers, .. } =
-            Properties::parse_unchecked(message.properties()).unwrap_or_default();
+        let Properties { message_id, correlation_id, headers, .. } = message.properties();
         let has_term = |term: &str| {
             let (term, header) = (Some(term.as_bytes()), self.header.as_deref());
             (header.is_none() && (message_id == term || correlation_id == term))

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use amqp_codec::set_aside::Label;
 use auth::Principal;
+use message::set_aside::Label;
 use metadata::access::{Access, Right};
 use metadata::effective::QueueSettings;
 use metadata::refusal::Refusal;

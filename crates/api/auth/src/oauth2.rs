@@ -4,6 +4,7 @@ mod keys;
 pub(crate) mod scopes;
 #[cfg(test)]
 mod tests;
+mod verifier;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -95,6 +96,7 @@ fn verify_signature(
     algorithm: Algorithm,
     keys: &[Key],
 ) -> Result<Claims, &'static str> {
+    verifier::install();
     // The library would read the system clock, and ignore claims that have the wrong type.
     let mut signature_only = Validation::new(algorithm);
     signature_only.required_spec_claims.clear();

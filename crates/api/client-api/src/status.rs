@@ -127,6 +127,14 @@ pub enum ClientProtocol {
 }
 
 impl ClientProtocol {
+    /// Whether the broker has declared and bound `queue` for one consumer of this protocol, so that
+    /// the bindings belong to that consumer.
+    pub fn has_bound(self, queue: &str) -> bool {
+        self == Self::Stomp && queue.starts_with(crate::request::STOMP_SUBSCRIPTION_PREFIX)
+    }
+}
+
+impl ClientProtocol {
     /// The value of `protocol` in logs.
     pub fn label(self) -> &'static str {
         match self {

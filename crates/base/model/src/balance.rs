@@ -4,26 +4,26 @@ use serde::{Deserialize, Serialize};
 
 use crate::discards::DiscardReason;
 
-/// How a message has left a queue. Stored formats depend on the order.
+/// How a message has left a queue. The numbers are part of stored formats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Exit {
     /// Acknowledged by a consumer, or delivered with automatic acknowledgement.
-    Acknowledged,
-    Moved,
-    Rejected,
-    Expired,
-    MaxLen,
-    DeliveryLimit,
-    DeadLetteredRejected,
-    DeadLetteredExpired,
-    DeadLetteredMaxLen,
-    DeadLetteredDeliveryLimit,
-    Purged,
-    Deleted,
-    QueueDeleted,
-    Unreadable,
+    Acknowledged = 0,
+    Moved = 1,
+    Rejected = 2,
+    Expired = 3,
+    MaxLen = 4,
+    DeliveryLimit = 5,
+    DeadLetteredRejected = 6,
+    DeadLetteredExpired = 7,
+    DeadLetteredMaxLen = 8,
+    DeadLetteredDeliveryLimit = 9,
+    Purged = 10,
+    Deleted = 11,
+    QueueDeleted = 12,
+    Unreadable = 13,
     /// Removed by the size or age limit of a stream.
-    Retention,
+    Retention = 14,
 }
 
 impl Exit {
@@ -43,14 +43,6 @@ impl Exit {
         Self::QueueDeleted,
         Self::Unreadable,
         Self::Retention,
-    ];
-
-    /// For each of [`DiscardReason::DEAD_LETTERED`], the exit without and with a dead letter exchange.
-    pub const FAILURES: [[Self; 2]; 4] = [
-        [Self::Rejected, Self::DeadLetteredRejected],
-        [Self::Expired, Self::DeadLetteredExpired],
-        [Self::MaxLen, Self::DeadLetteredMaxLen],
-        [Self::DeliveryLimit, Self::DeadLetteredDeliveryLimit],
     ];
 
     /// The name in the HTTP API and in metrics.

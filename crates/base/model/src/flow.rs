@@ -6,7 +6,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 /// Why a publish waits or is nacked. `docs/limits.md` has a row for each reason.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+///
+/// Peers exchange the position of a variant, so a new one goes last.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FlowReason {
     /// The queue is filling the memory of a node that is close to `memory.limit`.
@@ -44,23 +46,38 @@ pub enum FlowAction {
     Nack,
 }
 
+/// Reasons that have the same effects.
+#[derive(Clone, Copy)]
+enum Class {
+    /// A node lacks memory or disk space.
+    Resource,
+    /// A virtual host has reached its limit.
+    Quota,
+    Majority,
+    /// A queue does not respond.
+    Outage,
+    /// The connection is slowed down for a moment.
+    Pacing,
+    Full,
+    Deleted,
+}
+
 impl FlowReason {
-    /// Each reason in the order of the enum, with the value of its `reason` label and its text for
-    /// clients. The texts of alarms are RabbitMQ's.
-    pub const ALL: [(Self, &str, &str); 13] = [
-        (Self::MemoryShortage, "memory_shortage", "a queue is filling the memory"),
-        (Self::DiskShortage, "disk_shortage", "a queue is filling the disk"),
-        (Self::MemoryAlarm, "memory_alarm", "low on memory"),
-        (Self::DiskAlarm, "disk_alarm", "low on disk"),
-        (Self::StorageLimit, "storage_limit", "vhost storage limit reached"),
-        (Self::NoMajority, "no_majority", "waiting for a majority of the cluster"),
-        (Self::QueueUnavailable, "queue_unavailable", "a queue is unavailable"),
-        (Self::PublishWindow, "publish_window", "earlier publishes are not stored yet"),
-        (Self::RoutingTime, "routing_time", "routing takes too much time"),
-        (Self::MemoryPool, "memory_pool", "the memory for data in transit is full"),
-        (Self::UnreadReplies, "unread_replies", "the client does not read its replies"),
-        (Self::QueueFull, "queue_full", "a queue is full"),
-        (Self::QueueDeleted, "queue_deleted", "a queue was deleted"),
+    /// Every reason. Counters are indexed by the position in this list.
+    pub const ALL: [Self; 13] = [
+        Self::MemoryShortage,
+        Self::DiskShortage,
+        Self::MemoryAlarm,
+        Self::DiskAlarm,
+        Self::StorageLimit,
+        Self::NoMajority,
+        Self::QueueUnavailable,
+        Self::PublishWindow,
+        Self::RoutingTime,
+        Self::MemoryPool,
+        Self::UnreadReplies,
+        Self::QueueFull,
+        Self::QueueDeleted,
     ];
 
     /// This reason, caused by `queue`.
@@ -70,18 +87,21 @@ impl FlowReason {
 
     /// Whether a connection that waits for this reason is in the state `blocked` rather than `flow`.
     pub fn blocks(self) -> bool {
-        self <= Self::NoMajority
+        matches!(self.class(), Class::Resource | Class::Quota | Class::Majority)
     }
 
     /// Whether `action` can have this reason.
     pub fn can_cause(self, action: FlowAction) -> bool {
-        let is_both = self <= Self::QueueUnavailable && self != Self::StorageLimit;
-        is_both || (action == FlowAction::Nack) == (self >= Self::QueueFull)
+        match self.class() {
+            Class::Resource | Class::Majority | Class::Outage => true,
+            Class::Quota | Class::Pacing => action == FlowAction::Wait,
+            Class::Full | Class::Deleted => action == FlowAction::Nack,
+        }
     }
 
     /// Whether a limit on stored messages has been reached.
     pub fn is_quota(self) -> bool {
-        self <= Self::StorageLimit || self == Self::QueueFull
+        matches!(self.class(), Class::Resource | Class::Quota | Class::Full)
     }
 
     /// Whether a node has marked the queue as the cause of a shortage.
@@ -91,7 +111,35 @@ impl FlowReason {
 
     /// The value of the `reason` label.
     pub fn label(self) -> &'static str {
-        Self::ALL[self as usize].1
+        self.describe().1
+    }
+
+    fn class(self) -> Class {
+        self.describe().0
+    }
+
+    /// The class, the label, and the text for clients. The texts of alarms are RabbitMQ's.
+    fn describe(self) -> (Class, &'static str, &'static str) {
+        use Class::{Deleted, Full, Majority, Outage, Pacing, Quota, Resource};
+        match self {
+            Self::MemoryShortage => (Resource, "memory_shortage", "a queue is filling the memory"),
+            Self::DiskShortage => (Resource, "disk_shortage", "a queue is filling the disk"),
+            Self::MemoryAlarm => (Resource, "memory_alarm", "low on memory"),
+            Self::DiskAlarm => (Resource, "disk_alarm", "low on disk"),
+            Self::StorageLimit => (Quota, "storage_limit", "vhost storage limit reached"),
+            Self::NoMajority => (Majority, "no_majority", "waiting for a majority of the cluster"),
+            Self::QueueUnavailable => (Outage, "queue_unavailable", "a queue is unavailable"),
+            Self::PublishWindow => {
+                (Pacing, "publish_window", "earlier publishes are not stored yet")
+            }
+            Self::RoutingTime => (Pacing, "routing_time", "routing takes too much time"),
+            Self::MemoryPool => (Pacing, "memory_pool", "the memory for data in transit is full"),
+            Self::UnreadReplies => {
+                (Pacing, "unread_replies", "the client does not read its replies")
+            }
+            Self::QueueFull => (Full, "queue_full", "a queue is full"),
+            Self::QueueDeleted => (Deleted, "queue_deleted", "a queue was deleted"),
+        }
     }
 }
 
@@ -114,7 +162,7 @@ impl From<FlowReason> for FlowCause {
 
 impl fmt::Display for FlowCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(FlowReason::ALL[self.reason as usize].2)?;
+        f.write_str(self.reason.describe().2)?;
         match (&self.node, &self.queue) {
             (Some(node), Some(queue)) => write!(f, " (node '{node}', queue '{queue}')"),
             (Some(node), None) => write!(f, " (node '{node}')"),
@@ -132,7 +180,7 @@ mod tests {
     #[test]
     fn all_lists_every_reason_in_order() {
         let variants = (0..u8::MAX).map_while(|index| codec::decode::<FlowReason>(&[index]).ok());
-        assert_eq!(variants.collect::<Vec<_>>(), FlowReason::ALL.map(|(reason, ..)| reason));
+        assert_eq!(variants.collect::<Vec<_>>(), FlowReason::ALL);
     }
 
     #[test]
@@ -142,7 +190,8 @@ mod tests {
         let lines = section.skip(1).take_while(|line| !line.starts_with('#'));
         let rows: Vec<&str> = lines.filter(|line| line.starts_with("| `")).collect();
         assert_eq!(rows.len(), FlowReason::ALL.len());
-        for (reason, label, text) in FlowReason::ALL {
+        for reason in FlowReason::ALL {
+            let (_, label, text) = reason.describe();
             let start = format!("| `{label}` | *{text}*");
             let row = rows.iter().find(|row| row.starts_with(&start)).expect(label);
             let effect = row.split('|').nth(4).unwrap().to_lowercase();

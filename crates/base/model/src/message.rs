@@ -8,8 +8,8 @@
 //!
 //! All three spans point into **one** buffer, usually the socket read buffer, so a message costs
 //! one reference count and no copy. `route` and `properties` keep their AMQP 0.9.1 encoding because
-//! deliveries repeat them unchanged. This crate treats the properties as opaque; `amqp-codec` reads
-//! them.
+//! deliveries repeat them unchanged. This crate treats the properties as opaque; the crate `message`
+//! reads and edits them.
 
 use std::ops::Range;
 
@@ -24,10 +24,10 @@ const ROUTE_LEN_MASK: u16 = (1 << FORMAT_SHIFT) - 1;
 const FORMAT_SHIFT: u16 = 12;
 const DEAD_LETTERED_FLAG: u16 = 1 << 15;
 
-/// The protocol whose encoding the route and the properties of a message have. Every encoding of a
-/// message includes this tag, and decoding fails if it is unknown.
+/// The encoding of the route and the properties, to which every protocol converts its messages.
+/// Both stored forms include this tag, and decoding fails if it is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Format {
+enum Format {
     Amqp091 = 0,
 }
 
@@ -123,10 +123,6 @@ impl Message {
             .expect("the spans were just laid out")
     }
 
-    pub fn format(&self) -> Format {
-        Format::Amqp091
-    }
-
     /// The exchange that the message was published to; empty for the default exchange.
     pub fn exchange(&self) -> &str {
         std::str::from_utf8(self.raw_route().0).unwrap_or_default()
@@ -157,7 +153,7 @@ impl Message {
     }
 
     /// Property flags and fields, encoded as in an AMQP content header.
-    pub fn properties(&self) -> &[u8] {
+    pub fn encoded_properties(&self) -> &[u8] {
         self.properties.slice(&self.buffer)
     }
 
@@ -172,7 +168,7 @@ impl Message {
 
     /// Copies the message into a new buffer, replacing its properties.
     #[must_use]
-    pub fn with_properties(&self, properties: &[u8]) -> Self {
+    pub fn with_encoded_properties(&self, properties: &[u8]) -> Self {
         let (exchange, routing_key) = self.raw_route();
         Self {
             dead_lettered: self.dead_lettered,
@@ -202,14 +198,14 @@ impl Message {
     /// `[route len: u16][properties len: u32][route][properties][body]`.
     ///
     /// The body length is implicit, so the caller must frame the bytes. The top bit of the route
-    /// length is the dead-lettered flag, and the next three bits are the [`Format`].
+    /// length is the dead-lettered flag, and the next three bits are the format.
     pub fn encode_into(&self, out: &mut impl BufMut) {
         let route = u16::try_from(self.route.len()).expect("a route is at most 512 bytes");
         let flag = if self.dead_lettered { DEAD_LETTERED_FLAG } else { 0 };
-        out.put_u16_le(flag | (self.format() as u16) << FORMAT_SHIFT | route);
+        out.put_u16_le(flag | (Format::Amqp091 as u16) << FORMAT_SHIFT | route);
         out.put_u32_le(self.properties.end - self.properties.start);
         out.put_slice(self.route());
-        out.put_slice(self.properties());
+        out.put_slice(self.encoded_properties());
         out.put_slice(self.body());
     }
 
@@ -263,7 +259,7 @@ impl Message {
     /// read buffer.
     #[must_use]
     pub fn detach(&self) -> Self {
-        self.with_properties(self.properties())
+        self.with_encoded_properties(self.encoded_properties())
     }
 }
 
@@ -283,8 +279,8 @@ struct Fields<'a> {
 
 impl Serialize for Message {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let (route, properties, body) = (self.route(), self.properties(), self.body());
-        let (format, dead_lettered) = (self.format(), self.dead_lettered);
+        let (route, properties, body) = (self.route(), self.encoded_properties(), self.body());
+        let (format, dead_lettered) = (Format::Amqp091, self.dead_lettered);
         Fields { format, dead_lettered, route, properties, body }.serialize(to)
     }
 }
@@ -319,7 +315,7 @@ mod tests {
         let decoded = Message::decode(stored.freeze()).unwrap();
         assert_eq!(decoded.exchange(), "amq.topic");
         assert_eq!(decoded.routing_key(), "a.b");
-        assert_eq!(decoded.properties(), &[0x10, 0, 2]);
+        assert_eq!(decoded.encoded_properties(), &[0x10, 0, 2]);
         assert_eq!(decoded.body(), b"hello");
         assert!(decoded.is_dead_lettered() && decoded.detach().is_dead_lettered());
     }

@@ -19,13 +19,17 @@ pub fn put_delta(out: &mut Vec<u8>, delta: u64) {
     put(out, ((delta << 1) ^ (delta >> 63)).cast_unsigned());
 }
 
-/// Removes an integer from the front of `bytes`. Returns `None` if it is truncated or too long.
+/// Removes an integer from the front of `bytes`. Returns `None` if it is truncated or too large.
 #[inline]
 pub fn take(bytes: &mut &[u8]) -> Option<u64> {
     let mut value = 0;
     for shift in (0..64).step_by(7) {
         let byte = *bytes.split_off_first()?;
-        value |= u64::from(byte & 0x7f) << shift;
+        let bits = u64::from(byte & 0x7f);
+        if bits << shift >> shift != bits {
+            return None;
+        }
+        value |= bits << shift;
         if byte < 0x80 {
             return Some(value);
         }

@@ -85,26 +85,27 @@ pub trait ExternalPermissions: Debug + Send + Sync {
     fn allows(&self, vhost: &str, right: Right, resource: Resource<'_>) -> bool;
 }
 
-/// The reason for a failed login, from the least to the most specific. It is logged, and the
+/// The reason for a failed login, ranked from the least to the most specific. It is logged, and the
 /// client learns only whether it [is temporary](Self::is_temporary).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[repr(u8)]
 pub enum LoginRefusal {
-    UnknownUser,
+    UnknownUser = 0,
     /// A backend failed or did not respond in time. Ranks below the denials, which count as failed
     /// logins even if another backend is down.
-    Unavailable,
+    Unavailable = 1,
     /// The password is wrong, or the user has no password.
-    WrongPassword,
+    WrongPassword = 2,
     /// One backend has refused the password, and another was unavailable.
-    Undecided,
+    Undecided = 3,
     /// The password has the form of a token, but is not known to come from the OAuth 2 issuer.
-    UnrecognizedToken(&'static str),
+    UnrecognizedToken(&'static str) = 4,
     /// A token that the OAuth 2 issuer has signed was refused for the given reason.
-    InvalidToken(&'static str),
+    InvalidToken(&'static str) = 5,
     /// The user may only connect from a loopback address.
-    LoopbackOnly,
+    LoopbackOnly = 6,
     /// The password is the built-in one, which works only from a loopback address.
-    DefaultPassword,
+    DefaultPassword = 7,
 }
 
 impl LoginRefusal {

@@ -9,7 +9,7 @@
 
 mod automata;
 
-use fancy_regex::{Expr, Regex, RegexBuilder};
+use fancy_regex::{Assertion, Expr, Regex, RegexBuilder};
 
 use self::automata::Automata;
 
@@ -27,6 +27,8 @@ pub enum PatternError {
     TooLong,
     #[error("the expression is too complex; use fewer repetitions and classes")]
     TooComplex,
+    #[error("the expression repeats an anchor, or uses a construct such as a subroutine call")]
+    Unsupported,
     #[error(
         "the expression cannot be matched in linear time; use no back references, look-ahead only \
          at a fixed distance from ^, look-behind only before $, and fewer counted repetitions"
@@ -79,6 +81,9 @@ impl Matcher {
         let expression = with_ascii_classes(expression);
         let invalid = |error| PatternError::Invalid(Box::new(error));
         let tree = Expr::parse_tree(&expression).map_err(invalid)?.expr;
+        if tree.has_descendant_or_self(is_unsupported) {
+            return Err(PatternError::Unsupported);
+        }
         let cost = cost(&tree);
         if cost > MAX_COST {
             return Err(PatternError::TooComplex);
@@ -132,7 +137,8 @@ pub fn escape(text: &str) -> String {
     regex::escape(text)
 }
 
-/// Restricts `\w`, `\d` and `\s` to ASCII, as in PCRE. A Unicode `\w` compiles to 50 kB.
+/// Restricts `\w`, `\d` and `\s` to ASCII, as in PCRE. A Unicode `\w` compiles to 50 kB. Spells
+/// out `\Z`, which automata have no assertion for.
 fn with_ascii_classes(expression: &str) -> String {
     let mut out = String::with_capacity(expression.len());
     let mut chars = expression.chars();
@@ -144,11 +150,27 @@ fn with_ascii_classes(expression: &str) -> String {
             Some('D') => out.push_str("[^[:digit:]]"),
             Some('s') => out.push_str("[[:space:]]"),
             Some('S') => out.push_str("[^[:space:]]"),
+            Some('Z') => out.push_str(r"(?=\n*\z)"),
             Some(escaped) => out.extend([next, escaped]),
             None => out.push(next),
         }
     }
     out
+}
+
+/// Constructs that only newer versions of the engine know. Every replica must accept the same
+/// expressions, whichever release it runs.
+fn is_unsupported(expr: &Expr) -> bool {
+    match expr {
+        Expr::Repeat { child, .. } => matches!(**child, Expr::Assertion(_) | Expr::LookAround(..)),
+        Expr::Absent(_)
+        | Expr::Assertion(Assertion::LeftWordHalfBoundary | Assertion::RightWordHalfBoundary)
+        | Expr::BacktrackingControlVerb(_)
+        | Expr::DefineGroup { .. }
+        | Expr::GeneralNewline { .. }
+        | Expr::SubroutineCall(_) => true,
+        _ => false,
+    }
 }
 
 /// The cost of an expression with its repetitions expanded; saturates just above [`MAX_COST`].

@@ -191,13 +191,8 @@ fn spread_across_zones(
     chosen.into_iter().map(|node| node.id).collect()
 }
 
-/// Uses FNV-1a, which is stable across platforms and releases.
 fn placement_hash(vhost: &str, queue: &str, node: NodeId) -> u64 {
-    let parts = [vhost.as_bytes(), &[0], queue.as_bytes(), &[0], &node.0.to_le_bytes()];
-    let mix = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
-    let hash = parts.iter().flat_map(|part| part.iter()).fold(0xcbf2_9ce4_8422_2325, mix);
-    // Mix again, because the last input byte affects only a few bits.
-    (hash ^ (hash >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+    model::hash::placement(&[vhost.as_bytes(), &[0], queue.as_bytes(), &[0], &node.0.to_le_bytes()])
 }
 
 #[cfg(test)]

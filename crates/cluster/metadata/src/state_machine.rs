@@ -40,6 +40,7 @@ impl State {
         Ok(outcome)
     }
 
+    #[expect(clippy::too_many_lines, reason = "an arm for each command")]
     fn apply_into(&mut self, command: Command, out: &mut Outcome) -> Result {
         command.check_limits()?;
         match command {

@@ -179,6 +179,7 @@ async fn wait_until(predicate: impl Fn() -> bool) {
 }
 
 #[tokio::main]
+#[expect(clippy::too_many_lines, reason = "one benchmark run")]
 async fn main() {
     let count: u64 = std::env::args().nth(1).and_then(|count| count.parse().ok()).unwrap_or(1000);
     let dir = tempfile::tempdir().expect("failed to create journal directory");

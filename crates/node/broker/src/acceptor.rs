@@ -20,7 +20,7 @@ use connection_driver::websocket::WebSocketConfig;
 use gateway::{ClientEndpoint, Gateway};
 use metadata::objects::queue::QueueKind;
 use parking_lot::Mutex;
-use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
+use queue_shard::connection_handle::ConnectionHandle;
 use queue_shard::event_sink::EventSink;
 
 use crate::node::Node;
@@ -171,16 +171,11 @@ impl ConnectionHandler for Acceptor {
         let session = self.session(&endpoint, peer.is_cross_site);
         let mailbox = Mailbox::new();
         let sink = EventSink::new(mailbox.clone());
-        let is_mqtt = endpoint.protocol == ClientProtocol::Mqtt;
-        let record = self.node.gateway.connections.add(endpoint, |id| ConnectionHandle {
-            id,
-            sink,
-            totals: Arc::clone(&self.node.totals),
-            in_flight: InFlightBytes::default(),
-            is_shovel: false.into(),
-            is_mqtt,
-            is_will: false,
-        });
+        let record = self
+            .node
+            .gateway
+            .connections
+            .add(endpoint, |id| ConnectionHandle::new(id, sink, Arc::clone(&self.node.totals)));
         Some(Connection {
             broker: Box::new(Gateway::new(Arc::clone(&self.node.gateway), record)),
             mailbox,

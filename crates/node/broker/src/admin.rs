@@ -24,13 +24,11 @@ use std::time::Duration;
 
 use admin_api::browse::{BrowseError, BrowseQuery, BrowsedMessage, Page};
 use admin_api::cluster_stats::NodeNames;
-use admin_api::delayed::{DelayedPage, DelayedQuery};
 use admin_api::member_health::ClusterHealth;
 use admin_api::members::MemberChangeResult;
 use admin_api::moves::{MoveRequest, MoveStatus};
 use admin_api::request::{
-    AdminRequest, Answer, Drain, Forget, GroupMembers, Groups, Nodes, NodesExt as _, Payload as _,
-    SyncMetadata,
+    AdminRequest, Answer, Drain, Forget, Nodes, NodesExt as _, Payload as _, SyncMetadata,
 };
 use admin_api::shovels::ShovelStatus;
 use admin_api::stats_query::StatsQuery;
@@ -61,11 +59,9 @@ use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::address::{ClientAddress, qualified_node_name};
 use model::counters::{GlobalCounters, QueueExchangeCounter};
-use model::groups::{GroupList, MemberPage, ParkedAction};
+use model::groups::ParkedAction;
 use model::id::{NodeId, QueueId, Seq};
-use model::scheduling::{GroupId, GroupSelection};
 use model::stream::{OffsetCommand, OffsetReply};
-use model::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
 use queue_shard::command::MoveStep;
 
 use crate::admin::rpc::ReportFetcher;
@@ -309,7 +305,7 @@ impl admin_api::AdminApi for AdminBackend {
                 return Err(Refusal::precondition(text));
             }
             // AMQP carries the properties in one frame, so no consumer could receive larger ones.
-            let size = request.message.properties().len() + HEADER_FRAME_OVERHEAD;
+            let size = request.message.encoded_properties().len() + HEADER_FRAME_OVERHEAD;
             let frame_max = self.node.config.limits.frame_size;
             if size > frame_max as usize {
                 return Err(Refusal::precondition(format!(
@@ -413,10 +409,6 @@ impl admin_api::AdminApi for AdminBackend {
         Box::pin(rpc::quorum_status(&self.node, queue))
     }
 
-    fn transfer_leadership(&self, queue: QueueId, to: NodeId) -> Answer<'_, ()> {
-        Box::pin(rpc::transfer_leadership(&self.node, queue, to))
-    }
-
     fn add_member(&self, queue: QueueId, node: NodeId) -> BoxFuture<'_, MemberChangeResult> {
         Box::pin(self.node.members.add(queue, node))
     }
@@ -450,25 +442,8 @@ impl admin_api::AdminApi for AdminBackend {
         Box::pin(browse::browse(&self.node, query))
     }
 
-    fn unacknowledged(&self, query: UnacknowledgedQuery) -> Answer<'_, UnacknowledgedPage> {
-        Box::pin(browse::unacknowledged(&self.node, query))
-    }
-
-    fn group_id(&self, key: &[u8]) -> GroupId {
-        queue_shard::group_key::group_id(key)
-    }
-
-    fn groups(&self, queue: QueueId, selection: GroupSelection) -> Answer<'_, Option<GroupList>> {
-        Box::pin(groups::call_leader(&self.node, queue, Groups { queue, selection }))
-    }
-
-    fn group_members(
-        &self,
-        queue: QueueId,
-        id: GroupId,
-        first: Seq,
-    ) -> Answer<'_, Option<MemberPage>> {
-        Box::pin(groups::call_leader(&self.node, queue, GroupMembers { queue, id, first }))
+    fn find_server(&self, queue: QueueId) -> BoxFuture<'_, Option<NodeId>> {
+        Box::pin(browse::find_server(&self.node, queue, true))
     }
 
     fn delete_messages<'a>(
@@ -492,10 +467,6 @@ impl admin_api::AdminApi for AdminBackend {
 
     fn stream_offsets(&self, queue: QueueId, command: OffsetCommand) -> Answer<'_, OffsetReply> {
         Box::pin(stream::offsets(&self.node, queue, command))
-    }
-
-    fn delayed_messages(&self, query: DelayedQuery) -> Answer<'_, DelayedPage> {
-        Box::pin(delayed::list(&self.node, query))
     }
 
     fn cancel_delayed(&self, queue: QueueId, id: u64) -> Answer<'_, bool> {

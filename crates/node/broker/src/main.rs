@@ -19,6 +19,14 @@ use tikv_jemallocator::Jemalloc;
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
 
+/// Returns freed memory within half a second, so that resident memory falls after a backlog drains.
+/// As a symbol, this also applies to builds that do not read the repository's Cargo configuration.
+// SAFETY: jemalloc declares this name as a weak `const char *`, and nothing else defines it.
+#[expect(unsafe_code, reason = "jemalloc reads its options from this symbol")]
+#[unsafe(export_name = "_rjem_malloc_conf")]
+static ALLOCATOR_OPTIONS: &u8 =
+    &b"background_thread:true,dirty_decay_ms:500,muzzy_decay_ms:0,narenas:4\0"[0];
+
 fn main() -> ExitCode {
     // Files hold messages and password hashes. The umask also covers those that RocksDB creates.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);

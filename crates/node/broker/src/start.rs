@@ -9,6 +9,7 @@
 mod ballast;
 mod integrity;
 pub(crate) mod join_file;
+mod launch;
 mod local_metadata;
 mod metadata_group;
 pub(crate) mod move_queues;
@@ -18,12 +19,10 @@ pub(crate) mod reincarnate;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::{fmt, io};
 
-use client_api::status::ClientProtocol;
-use cluster::alarms::Alarms;
 use cluster::clock::ClusterClock;
 use cluster::declaration_allowance::DeclarationAllowance;
 use cluster::identity::{self, IdentityError, NodeIdentity};
@@ -33,30 +32,23 @@ use cluster::resource_alarms::ResourceAlarms;
 use cluster::rollback::RollbackDetector;
 use cluster::stored_metadata::AppliedMetadata;
 use cluster::transport::PeerTransport;
-use cluster::{Cluster, ClusterDeps, METADATA_GROUP, MetadataGroup, channel};
+use cluster::{Cluster, ClusterDeps, METADATA_GROUP, MetadataGroup};
 use config::Config;
-use gateway::context::{GatewayConfig, GatewayContext};
 use gateway::exchange_counts::ExchangeCounts;
 use journal::journal::Journal;
 use journal::listener::Listener;
 use journal::op::{Lsn, Op};
 use journal::recovery::Recovery;
-use journal_pair::active::PairContext;
 use journal_pair::registry::PairRegistry;
 use metadata::objects::queue::QueueKind;
 use metadata::state::State;
 use metadata::store::{CALLER_KEY_PREFIX, KvStore, StoreError};
-use model::address::qualified_node_name;
 use model::id::{KeyspaceId, QueueId, Seq};
 use model::sequencing::NodeBoot;
 use model::settings::NodeDefaults;
 use model::time::Millis;
-use mover::Mover;
-use mover::shovel::supervisor::Supervisor;
 use queue_classic::ClassicQueue;
-use queue_shard::body_cache::MemoryUsage;
 use queue_shard::command::{Batch, Command as ShardCommand};
-use queue_shard::context::{ShardConfig, ShardContext};
 use queue_shard::router::Router;
 use queue_shard::shards::Shards;
 use queue_shard::spec::QueueSpec;
@@ -65,33 +57,22 @@ use queue_shard::totals::Totals;
 use raft::hibernation::policy::HibernationPolicy;
 use raft::recovered::RecoveredLog;
 use raft::watermark::Watermark;
-use reconciler::Reconciler;
-use reconciler::members::MembershipService;
-use runtime::critical_task::spawn_critical;
-use runtime::memory::Sizes;
-use runtime::sockets::SocketBudget;
 use runtime::{clock, disk};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 
-use crate::admin::report::ReportTurns;
-use crate::admin::retained::LeaderReader;
-use crate::limits::usage::Usage;
-use crate::limits::{ResourceLimits, Sampler};
-use crate::node::{BoundListener, Node, QuorumReplicaHealth};
+use crate::limits::ResourceLimits;
+use crate::node::Node;
 use crate::platform::{Platform, System};
 use crate::reload::Reloader;
+use crate::subsystem_config;
 use crate::wiring::Subsystems;
 use crate::wiring::metadata_fanout::MetadataFanout;
-use crate::{queue_types, subsystem_config};
 
 /// How long shutdown waits for other tasks to drop their handles to the journal.
 const JOURNAL_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a stopping node waits for its links and Raft groups.
 const CLUSTER_STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Enough for bursts and for the unacknowledged messages of busy queues. Longer backlogs belong on
-/// disk, however much memory the host has.
-const MAX_TRANSIENT_BYTES_PER_SHARD: u64 = 32 << 20;
 /// Store key under which a clean shutdown records its boot nonce and how far each queue has
 /// delivered.
 const DELIVERY_MARKS_KEY: &[u8] = &[CALLER_KEY_PREFIX, b'm'];
@@ -303,15 +284,9 @@ impl OpenedStorage {
             failed: failed_sender.clone(),
         });
 
-        let mut options = journal::options::Options::new(journal_dir);
-        options.position_file = Some(integrity::position_file(&config.data_dir));
-        options.segment_bytes = config.journal.segment_size;
-        options.reserve_segments = config.journal.reserve_segments;
+        let position_file = Some(integrity::position_file(&config.data_dir));
+        let mut options = subsystem_config::journal(&config).options(journal_dir, position_file);
         options.log_reserve_segments = config.journal.log_reserve_segments;
-        options.sync_delay = config.journal.sync_delay;
-        options.write_delay = config.journal.write_delay;
-        options.scrub_rate = config.journal.scrub_rate;
-        options.scrub_interval = config.journal.scrub_interval;
         let syncs = options.sync_tracker.clone();
         let (journal, recovery) =
             Journal::open(options, disk::current(), listener).map_err(StartError::new)?;
@@ -478,271 +453,6 @@ impl OpenedStorage {
             }),
         )
     }
-
-    /// Restores the queues and spawns the shards and background tasks.
-    async fn launch(
-        self,
-        components: ClusterComponents,
-        marks: Option<HashMap<QueueId, Seq>>,
-        reloader: Reloader,
-    ) -> Result<RunningNode, StartError> {
-        let Self { config, resource_limits, local, shards, resource_alarms, .. } = self;
-        let authenticator =
-            auth::Authenticator::new(config.auth.backends.clone()).map_err(StartError)?;
-        let (journal, totals, failed) = (self.journal, self.totals, &self.failed_sender);
-        let ClusterComponents { router, metadata_store, subsystems, number, .. } = components;
-        let cluster = Arc::clone(&subsystems.cluster);
-        let state = metadata_store.finish_startup(|state| {
-            for queue in state.all_queues().filter(|queue| !queue.is_local_to(local.node)) {
-                let spec = QueueSpec::new(state, queue, metadata_store.local_node.queue_defaults);
-                let open = ShardCommand::Open(Box::new(spec));
-                shards.post(queue.id, Batch::single(open));
-            }
-        });
-        integrity::report_loss(&config.data_dir, &state, local.node);
-        let restore = {
-            let (metadata_store, state) = (Arc::clone(&metadata_store), state.clone());
-            let (journal, shards, recovery) =
-                (Arc::clone(&journal), Arc::clone(&shards), self.recovery);
-            move || {
-                restore_queues(&metadata_store, &state, &journal, recovery, marks.as_ref(), &shards)
-            }
-        };
-        let RestoredQueues { shards: restored, groups, orphaned_keyspaces } =
-            runtime::task::spawn_blocking(restore).await.map_err(StartError::new)??;
-        subsystems.queues.replicas.add_recovered(groups);
-        subsystems.queues.replicas.set_orphaned_keyspaces(orphaned_keyspaces);
-        if state.node(local.node).is_some_and(|record| record.boot == local.boot) {
-            subsystems.queues.replicas.drop_orphaned_keyspaces(&state, local.node);
-        }
-
-        let (usage_sender, usage) = watch::channel(Usage::default());
-        let (alarms_sender, alarms) = watch::channel(Alarms::default());
-        let data_dir = config.data_dir.clone();
-        let mut sampler = Sampler::new(self.platform, data_dir.clone());
-        resource_alarms.set_sampled(sampler.initial_alarms(&resource_limits));
-        let members = Arc::new(MembershipService::new(
-            Arc::clone(&cluster),
-            Arc::clone(&metadata_store),
-            Arc::clone(&subsystems.queues),
-            Arc::clone(&subsystems.triggers),
-        ));
-        let reconciliation = subsystem_config::reconciliation(&config);
-        let reconciler = Arc::new(Reconciler::new(Arc::clone(&members), reconciliation));
-        let memory = runtime::memory::MemoryBudget::new(resource_limits.sizing_limit());
-        let sockets = SocketBudget::new(resource_limits.open_files, memory.handshakes.clone());
-        let retained_reader = LeaderReader::default();
-        let gateway = Arc::new(GatewayContext {
-            client_ids: Arc::clone(&subsystems.client_ids),
-            mqtt_turns: gateway::mqtt::turns::Turns::default(),
-            retained_reader: Box::new(retained_reader.clone()),
-            config: gateway_config(&config),
-            memory: memory.clone(),
-            sockets: sockets.clone(),
-            shards: Arc::clone(&shards),
-            router: Arc::clone(&router),
-            metadata_store: Arc::clone(&metadata_store),
-            cluster: Arc::clone(&cluster),
-            reply_to: Arc::clone(&subsystems.reply_to),
-            connection_limits: Arc::clone(&subsystems.connection_limits),
-            replica_health: Box::new(QuorumReplicaHealth(Arc::clone(&members))),
-            totals: Arc::clone(&totals),
-            exchange_counts: self.exchange_counts,
-            authenticator,
-            login_throttle: gateway::login::Throttle::default(),
-            connections: gateway::connections::Connections::default(),
-            consumer_ids: gateway::id_generator::IdGenerator::default(),
-            sizes: gateway::message_sizes::SizeHistogram::default(),
-            publishers: AtomicU64::new(0),
-            stopping: AtomicBool::new(false),
-        });
-        let (loss_sender, journal_loss) =
-            watch::channel(journal_pair::loss_log::unacknowledged(&data_dir));
-        let (number_sender, published_number) = watch::channel(None);
-        let node = Arc::new(Node {
-            members,
-            reconciler: Arc::clone(&reconciler),
-            mover: Mover::new(qualified_node_name(&config.node.name)),
-            shovels: Supervisor::default(),
-            report_turns: ReportTurns::default(),
-            gateway: Arc::clone(&gateway),
-            config_file: self.config_file,
-            sockets,
-            reloader,
-            limits: parking_lot::Mutex::new(config.limits),
-            resource_limits: watch::Sender::new(resource_limits.clone()),
-            shutdown_requested: Arc::default(),
-            restarts: false.into(),
-            refused_join: parking_lot::Mutex::default(),
-            memory,
-            started_at_ms: clock::system_time_ms(),
-            shards: Arc::clone(&shards),
-            router,
-            metadata_store,
-            cluster,
-            subsystems: Arc::clone(&subsystems),
-            abort_connections: watch::Sender::new(false),
-            number: published_number,
-            journal: Arc::clone(&journal),
-            totals: Arc::clone(&totals),
-            resource_alarms: Arc::clone(&resource_alarms),
-            filling_queues: parking_lot::Mutex::default(),
-            usage,
-            journal_loss,
-            listeners: parking_lot::Mutex::default(),
-            has_started: AtomicBool::new(false),
-            maintenance: watch::channel(false).0,
-            evacuation: watch::Sender::new(crate::evacuation::Evacuation::Idle),
-            config,
-        });
-        if let Some(links) = node.cluster.transport.links() {
-            let address = links.local_addr();
-            node.listeners.lock().push(BoundListener {
-                protocol: "clustering",
-                address,
-                tls: None,
-            });
-        }
-        node.cluster.register_handler(channel::ADMIN_REQUESTS, &node);
-        retained_reader.0.get_or_init(|| Arc::downgrade(&node));
-        let set_ids = Arc::clone(&gateway).init_id_generators(number.clone(), local.boot);
-        // Clients are accepted once the number is published. Other nodes find the consumers of this
-        // node by the number in their connection IDs, so no ID may be generated without it.
-        let init_ids = async move {
-            set_ids.await;
-            number_sender.send_replace(*number.borrow());
-        };
-        let revocation = gateway::revocation::run(Arc::clone(&gateway));
-
-        let (reaper_tx, reaper_rx) = mpsc::unbounded_channel();
-        let shard_count = shards.len() as u64;
-        let body_budget = MemoryUsage {
-            cached: resource_limits.message_cache / shard_count,
-            memory_only: MAX_TRANSIENT_BYTES_PER_SHARD
-                .min(Sizes::new(resource_limits.memory_limit).transient_bodies / shard_count),
-        };
-        shards.accept_peers();
-        let base_seq = base_seq_of_boot(&state, local.boot);
-        let mut shard_tasks = Vec::new();
-        for (index, queues) in restored.into_iter().enumerate() {
-            let cx = ShardContext::new(ShardConfig {
-                totals: Arc::clone(&totals),
-                budget: body_budget,
-                resident_messages: node.config.memory.resident_messages,
-                consumer_window: node.config.limits.consumer_window,
-                memory: node.memory.clone(),
-                journal: Arc::clone(&journal) as Arc<dyn ShardStorage>,
-                inbox: Arc::clone(shards.inbox(index)),
-                shards: Arc::clone(&shards),
-                router: Arc::clone(&node.router),
-                cluster: Arc::clone(&subsystems.queues) as _,
-                publish_timeout: Millis::from(node.config.quorum_queues.publish_timeout),
-                ack_delay: Millis::from(node.config.journal.sync_delay),
-                reaper_requests: reaper_tx.clone(),
-            });
-            let host = Arc::clone(&subsystems.queues);
-            let shard = queue_types::new_shard(cx, host, queues, base_seq).run();
-            shard_tasks.push(spawn_critical("shard", failed, shard));
-        }
-        let pair_context = PairContext {
-            local: node.cluster.local,
-            transport: Arc::clone(&node.cluster) as _,
-            cluster: Arc::clone(&subsystems.queues) as _,
-            data_dir: data_dir.clone(),
-            metadata: Arc::clone(&node.metadata_store),
-            router: Arc::clone(&node.router),
-            shards: Arc::clone(&shards),
-            pairs: self.pairs,
-            totals: Arc::clone(&totals),
-            reaper_requests: reaper_tx,
-            failed: failed.clone(),
-            alarms: Arc::clone(&resource_alarms),
-            body_budget,
-            resident_messages: node.config.memory.resident_messages,
-            consumer_window: node.config.limits.consumer_window,
-            memory: node.memory.clone(),
-            publish_timeout: Millis::from(node.config.quorum_queues.publish_timeout),
-            settings: subsystem_config::journal(&node.config),
-            sync_tracker: self.rollback.sync_tracker.clone(),
-        };
-        let (stop_pairs, stop_pairs_rx) = oneshot::channel();
-        let alarm_forwarder = forward_alarms(alarms, Arc::clone(&resource_alarms));
-        let ballast = ballast::maintain(data_dir.clone());
-        let queue_reaper = Arc::clone(&gateway).run_queue_reaper(reaper_rx);
-        let losses = integrity::record_discards(data_dir.clone(), Arc::clone(&totals.discards));
-        let limits = node.resource_limits.subscribe();
-        let monitor = crate::limits::run_monitor(sampler, limits, alarms_sender, usage_sender);
-        let loss_monitor = integrity::watch_loss_log(data_dir, loss_sender);
-        let sweeper = node
-            .config
-            .listeners
-            .has(ClientProtocol::Mqtt)
-            .then(|| Arc::clone(&gateway).close_replaced_connections());
-        let wills = Arc::clone(&gateway).publish_pending_wills(node.number.clone());
-        let sweeper = sweeper.map(|sweeper| async { _ = tokio::join!(sweeper, wills) });
-        let notifier = gateway.notify_connections_of_alarms(resource_alarms);
-        let broadcaster = Arc::clone(&node.cluster).broadcast_alarms();
-        let stall_watch = crate::maintenance::leave_stalled_disk(Arc::clone(&node));
-        let capacity_monitor = crate::limits::capacities::run(Arc::clone(&node));
-        let mut tasks = vec![
-            spawn_critical("loss log", failed, losses),
-            spawn_critical("loss log monitor", failed, loss_monitor),
-            spawn_critical("ID generator setup", failed, init_ids),
-            spawn_critical("access revocation", failed, revocation),
-            spawn_critical("alarm notifier", failed, notifier),
-            spawn_critical("alarm broadcaster", failed, broadcaster),
-            spawn_critical("resource monitor", failed, monitor),
-            spawn_critical(
-                "storage monitor",
-                failed,
-                crate::limits::storage::run(Arc::clone(&node)),
-            ),
-            spawn_critical(
-                "backlog monitor",
-                failed,
-                crate::limits::backlogs::run(Arc::clone(&node)),
-            ),
-            spawn_critical("shovel supervisor", failed, Arc::clone(&node).run_shovels()),
-            spawn_critical("alarm forwarder", failed, alarm_forwarder),
-            spawn_critical("ballast", failed, ballast),
-            spawn_critical("stalled disk watch", failed, stall_watch),
-            spawn_critical("second cluster", failed, crate::second_cluster::run(Arc::clone(&node))),
-            spawn_critical("evacuation", failed, crate::evacuation::run(Arc::clone(&node))),
-            spawn_critical("capacity monitor", failed, capacity_monitor),
-        ];
-        tasks.extend(sweeper.map(|sweeper| spawn_critical("MQTT sessions", failed, sweeper)));
-        tasks.extend(components.tasks);
-        let reconciler_task = spawn_critical("reconciler", failed, reconciler.run());
-        let queue_reaper = spawn_critical("queue reaper", failed, queue_reaper);
-        let supervisor = journal_pair::supervisor::run(pair_context, stop_pairs_rx);
-        let pair_supervisor = spawn_critical("journal pair supervisor", failed, supervisor);
-        Ok(RunningNode {
-            node,
-            kv: components.kv,
-            shard_tasks,
-            queue_reaper,
-            reconciler_task,
-            tasks,
-            pair_supervisor,
-            stop_pairs,
-            failed: self.failed,
-        })
-    }
-}
-
-fn gateway_config(config: &Config) -> GatewayConfig {
-    GatewayConfig {
-        publish_window: usize::try_from(config.limits.publish_window).unwrap_or(usize::MAX),
-        consumer_window: config.limits.consumer_window,
-        request_timeout: config.quorum_queues.publish_timeout,
-        limits: parking_lot::Mutex::new(subsystem_config::node_limits(config)),
-        loopback_users: config.auth.loopback_users.clone(),
-        anonymous_user: config.auth.anonymous_user.clone(),
-        interceptors: config.interceptors,
-        frame_size: config.limits.frame_size,
-        mqtt_exchange: config.mqtt.exchange.clone(),
-        node_name: qualified_node_name(&config.node.name),
-    }
 }
 
 fn has_keyspace(recovery: &Recovery, keyspace: KeyspaceId) -> bool {
@@ -753,12 +463,6 @@ fn has_keyspace(recovery: &Recovery, keyspace: KeyspaceId) -> bool {
 fn highest_seq(recovery: &Recovery, keyspace: KeyspaceId) -> Seq {
     let info = recovery.keyspaces().iter().find(|info| info.keyspace == keyspace);
     info.map_or(Seq(0), |info| info.highest_seq)
-}
-
-async fn forward_alarms(mut alarms: watch::Receiver<Alarms>, resource_alarms: Arc<ResourceAlarms>) {
-    while alarms.changed().await.is_ok() {
-        resource_alarms.set_sampled(*alarms.borrow_and_update());
-    }
 }
 
 fn log_recovery(recovery: &Recovery) {
@@ -791,13 +495,6 @@ struct RestoredQueues {
     groups: BTreeMap<KeyspaceId, RecoveredLog>,
     /// Keyspaces that belong to no known queue.
     orphaned_keyspaces: Vec<KeyspaceId>,
-}
-
-/// In a cluster, each boot has its own range of sequence numbers for classic queues. The ranges of
-/// journal pairs begin at even multiples of 2^32.
-fn base_seq_of_boot(state: &State, boot: u64) -> Seq {
-    let has_peers = state.nodes().nth(1).is_some();
-    Seq(if has_peers { (2 * boot + 1) << 32 } else { 0 })
 }
 
 /// Restores the durable queues from their keyspaces.

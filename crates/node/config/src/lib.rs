@@ -297,15 +297,9 @@ impl EffectiveConfig {
     /// Applies the valid entries over the defaults and returns an error for each invalid entry.
     fn resolve(entries: Vec<ConfigEntry>) -> (Self, Vec<ConfigError>) {
         let mut settings: BTreeMap<_, _> = KEYS.iter().map(default_setting).collect();
-        let (mut errors, mut notices) = (Vec::new(), Vec::new());
+        let mut errors = Vec::new();
         for ConfigEntry { name, raw, origin } in entries {
             match keys::find(&name) {
-                // Every copy of the reference file of 0.3.0 sets it.
-                None if name == "cluster.startup_wait" => {
-                    let outcome =
-                        rabbitmq::Outcome::Unnecessary("a node no longer waits for others");
-                    notices.push(rabbitmq::Notice { origin, name, outcome });
-                }
                 None if is_unrelated_variable(&name, &origin) => {}
                 None => errors.push(ConfigError::unknown_key(origin, &name)),
                 Some(key) => match key.parse(&name, &raw, &origin) {
@@ -314,10 +308,11 @@ impl EffectiveConfig {
                 },
             }
         }
-        (Self { settings, notices }, errors)
+        (Self { settings, notices: Vec::new() }, errors)
     }
 
     /// Builds the [`Config`], checking constraints between keys and the syntax of string values.
+    #[expect(clippy::too_many_lines, reason = "a field for each setting")]
     fn build(&self, errors: &mut Vec<ConfigError>) -> Config {
         let reject = &mut |name: &str, problem: &str| {
             errors.push(ConfigError::new(self.origin(name), format!("{name}: {problem}")));

@@ -235,12 +235,6 @@ fn all_errors_are_reported_with_line_numbers() {
 }
 
 #[test]
-fn removed_key_is_ignored_with_a_notice() {
-    let (_, effective) = from_file("cluster.startup_wait = \"10s\"").unwrap();
-    assert_eq!(effective.notices[0].name, "cluster.startup_wait");
-}
-
-#[test]
 fn misspelt_variable_is_rejected() {
     for (variable, hint) in [
         ("LEVERET_LISTENERS__AMPQ", "unknown key listeners.ampq; did you mean listeners.amqp?"),

@@ -1,11 +1,11 @@
 //! The trait that a protocol implements, and the state that all protocols share.
 
-use amqp_codec::properties::Properties;
 use bytes::{Bytes, BytesMut};
 use client_api::request::{
     ChannelId, Delivery, Error, Event, MethodFailure, Publish, Reply, Request,
 };
 use client_api::status::SessionStatus;
+use message::properties::Properties;
 use model::flow::{FlowCause, FlowReason};
 use model::id::ConsumerId;
 use model::message::Message;
@@ -374,12 +374,8 @@ impl Core {
         name
     }
 
-    /// `SplitMix64`: generated names must be unique, but need not be unpredictable.
+    /// Generated names must be unique, but need not be unpredictable.
     pub fn next_random(&mut self) -> u64 {
-        self.rng_state = self.rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut bits = self.rng_state;
-        bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        bits ^ (bits >> 31)
+        model::hash::split_mix(&mut self.rng_state)
     }
 }

@@ -8,12 +8,12 @@ use std::collections::BTreeSet;
 use std::hash::Hasher as _;
 use std::num::{NonZeroU16, NonZeroU32};
 
-use amqp_codec::mqtt::TOPIC_HEADER;
-use amqp_codec::properties::Properties;
-use amqp_codec::table::{self, Value};
 use bytes::BufMut;
 use client_api::request::{Publish, PublishOptions};
 use connection_driver::protocol::{CHANNEL, Core};
+use message::mqtt::TOPIC_HEADER;
+use message::properties::{MessageExt as _, Properties};
+use message::table::{self, Value};
 use model::message::Message;
 use model::{mqtt, varint};
 use rmqtt_codec::types;
@@ -177,13 +177,13 @@ pub(crate) struct Envelope {
 
 impl<'a> Outgoing<'a> {
     pub(crate) fn new(message: &'a Message) -> Self {
-        let properties = Properties::parse_unchecked(message.properties()).unwrap_or_default();
+        let properties = message.properties();
         let qos = match properties.header(QOS).and_then(|value| value.as_integer()) {
             _ if properties.is_transient() => QoS::AtMostOnce,
             Some(2) => QoS::ExactlyOnce,
             _ => QoS::AtLeastOnce,
         };
-        Self { message, properties, topic: amqp_codec::mqtt::topic(message), qos }
+        Self { message, properties, topic: message::mqtt::topic(message), qos }
     }
 
     /// The key covers the topic and the payload, so a forged header cannot suppress another message.

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 
 use amq_protocol_types::{AMQPValue, FieldTable};
-use amqp_codec::table;
 use client_api::mqtt::StoredSubscription;
+use message::table;
 use model::mqtt::{
     self, FILTER_ARGUMENT, MEMBER_ARGUMENT, OPTIONS_ARGUMENT, SHARE_PREFIX, SHARED_QUEUE_PREFIX,
 };

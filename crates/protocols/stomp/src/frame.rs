@@ -15,7 +15,7 @@ use model::refusal::{code, code_name};
 /// Bounds the cost of looking up headers, which is linear.
 const MAX_HEADERS: usize = 512;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Version {
     V1_0,
     V1_1,
@@ -26,7 +26,11 @@ impl Version {
     pub(crate) const ALL: [Self; 3] = [Self::V1_0, Self::V1_1, Self::V1_2];
 
     pub(crate) fn name(self) -> &'static str {
-        ["1.0", "1.1", "1.2"][self as usize]
+        match self {
+            Self::V1_0 => "1.0",
+            Self::V1_1 => "1.1",
+            Self::V1_2 => "1.2",
+        }
     }
 }
 
@@ -235,7 +239,7 @@ impl Head {
     pub(crate) fn header(&mut self, name: &str, value: &str) -> &mut Self {
         self.push_escaped(name, true);
         self.text.push(':');
-        self.push_escaped(value, self.version > Version::V1_0);
+        self.push_escaped(value, self.version != Version::V1_0);
         self.text.push('\n');
         self
     }

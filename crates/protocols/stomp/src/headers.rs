@@ -1,8 +1,8 @@
 //! Converts between STOMP headers and the properties of a stored message.
 
-use amqp_codec::properties::Properties;
-use amqp_codec::table::{self, Value};
 use connection_driver::protocol::Limits;
+use message::properties::{MessageExt as _, Properties};
+use message::table::{self, Value};
 use model::message::Message;
 
 use crate::destination::REPLY_QUEUE_PREFIX;
@@ -85,7 +85,7 @@ fn is_forgery_risk(name: &str) -> bool {
 /// Adds the headers and properties of a message to its `MESSAGE` frame. Values that have no text
 /// form are left out.
 pub(crate) fn describe(head: &mut Head, message: &Message) {
-    let properties = Properties::parse_unchecked(message.properties()).unwrap_or_default();
+    let properties = message.properties();
     for (name, value) in table::entries(properties.headers.unwrap_or_default()) {
         if let (Ok(name), Some(value)) = (str::from_utf8(name), value.as_text())
             && !is_forgery_risk(name)

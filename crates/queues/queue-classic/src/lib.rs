@@ -138,7 +138,7 @@ impl ClassicQueue {
         let entry = NewMessage {
             seq,
             bytes: u32::try_from(message.body().len()).unwrap_or(u32::MAX),
-            properties_bytes: message.properties().len(),
+            properties_bytes: message.encoded_properties().len(),
             priority: enqueue.priority,
             ttl: enqueue.ttl,
             group: None,

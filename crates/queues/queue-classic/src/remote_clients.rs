@@ -20,7 +20,7 @@ use model::id::{ConnectionId, NodeId, QueueId};
 use model::sequencing::NodeBoot;
 use queue_shard::command::{ConfirmTarget, ConsumeRequest, Content, Enqueue, MoveCommand, QueueOp};
 use queue_shard::confirms::{PendingConfirms, RemoteResponse};
-use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
+use queue_shard::connection_handle::ConnectionHandle;
 use queue_shard::context::ShardContext;
 use queue_shard::credit::BaseCredit;
 use queue_shard::event_sink::{EventSink, RemoteEventSink};
@@ -350,15 +350,11 @@ impl ClassicQueues {
             client.send(vec![QueueEvent::Cancelled { consumer, reason }]);
             return reply_to.send(Reply::NoQueue);
         }
-        let connection = Arc::new(ConnectionHandle {
-            id: spec.connection,
-            sink: EventSink::Remote(client.queue, Arc::new(RemoteSink(client.clone()))),
-            totals: Arc::clone(&cx.totals),
-            in_flight: InFlightBytes::default(),
-            is_shovel: false.into(),
-            is_mqtt: false,
-            is_will: false,
-        });
+        let connection = Arc::new(ConnectionHandle::new(
+            spec.connection,
+            EventSink::Remote(client.queue, Arc::new(RemoteSink(client.clone()))),
+            Arc::clone(&cx.totals),
+        ));
         // The consumer's own node reserves its credit.
         let credit = BaseCredit::default();
         let consume = ConsumeRequest { spec, connection, credit, reply_to };

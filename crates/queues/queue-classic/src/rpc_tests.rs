@@ -20,7 +20,9 @@ use queue_shard::command::{
     ConfirmTarget, ConsumeRequest, Content, Enqueue, MoveCommand, MoveStep, QueueOp, Settlement,
     ShardEvent,
 };
-use queue_shard::connection_handle::{ConnectionHandle, FanoutConfirm, InFlightBytes, OnComplete};
+use queue_shard::connection_handle::{
+    ConnectionHandle, FanoutConfirm, OnComplete, PublisherPolicy,
+};
 use queue_shard::context::ShardContext;
 use queue_shard::credit::BaseCredit;
 use queue_shard::event_sink::EventSink;
@@ -105,15 +107,10 @@ fn spec(id: QueueId) -> QueueSpec {
 }
 
 fn connection(mailbox: &Mailbox, is_mqtt: bool) -> Arc<ConnectionHandle> {
-    Arc::new(ConnectionHandle {
-        id: ConnectionId(1),
-        sink: EventSink::new(mailbox.clone()),
-        totals: Arc::default(),
-        in_flight: InFlightBytes::default(),
-        is_shovel: false.into(),
-        is_mqtt,
-        is_will: false,
-    })
+    let sink = EventSink::new(mailbox.clone());
+    let handle = ConnectionHandle::new(ConnectionId(1), sink, Arc::default());
+    handle.set_policy(if is_mqtt { PublisherPolicy::MQTT } else { PublisherPolicy::default() });
+    Arc::new(handle)
 }
 
 fn consume_request(mailbox: &Mailbox, acks: AckMode, reply_to: ReplyTo) -> ConsumeRequest {

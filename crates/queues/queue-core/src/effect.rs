@@ -1,6 +1,7 @@
 //! Side effects that the state machine asks its driver to perform.
 
 use model::balance::{Exit, ExitCounts};
+use model::discards::DiscardReason;
 use model::id::{ConsumerId, Seq};
 use serde::{Deserialize, Serialize};
 
@@ -88,18 +89,38 @@ impl Removals {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DeadLetterReason {
     /// A consumer rejected the message without requeueing it.
-    Rejected,
+    Rejected = 0,
     /// The TTL elapsed.
-    Expired,
+    Expired = 1,
     /// A length limit was reached.
-    MaxLen,
+    MaxLen = 2,
     /// The delivery limit was exceeded.
-    DeliveryLimit,
+    DeliveryLimit = 3,
 }
 
 impl DeadLetterReason {
-    /// Every reason, in the order of the discriminants. Stored formats depend on this order.
+    /// Every reason, by its number, which is part of stored formats.
     pub const ALL: [Self; 4] = [Self::Rejected, Self::Expired, Self::MaxLen, Self::DeliveryLimit];
+
+    /// How a message leaves its queue without and with a dead letter exchange.
+    pub fn exits(self) -> [Exit; 2] {
+        match self {
+            Self::Rejected => [Exit::Rejected, Exit::DeadLetteredRejected],
+            Self::Expired => [Exit::Expired, Exit::DeadLetteredExpired],
+            Self::MaxLen => [Exit::MaxLen, Exit::DeadLetteredMaxLen],
+            Self::DeliveryLimit => [Exit::DeliveryLimit, Exit::DeadLetteredDeliveryLimit],
+        }
+    }
+
+    /// Why a dead letter that reaches no queue is discarded.
+    pub fn discard_reason(self) -> DiscardReason {
+        match self {
+            Self::Rejected => DiscardReason::Rejected,
+            Self::Expired => DiscardReason::Expired,
+            Self::MaxLen => DiscardReason::MaxLen,
+            Self::DeliveryLimit => DiscardReason::DeliveryLimit,
+        }
+    }
 
     /// The `reason` value in the `x-death` header.
     pub fn name(self) -> &'static str {

@@ -894,7 +894,7 @@ impl Queue {
         self.ready.on_finished(seq);
         self.evicted +=
             u64::from(matches!(reason, DeadLetterReason::Expired | DeadLetterReason::MaxLen));
-        let [dropped, dead_lettered] = Exit::FAILURES[reason as usize];
+        let [dropped, dead_lettered] = reason.exits();
         if is_kept {
             self.on_removed(dead_lettered, 1, []);
             self.dead_letters.push(message, reason);

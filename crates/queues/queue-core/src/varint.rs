@@ -1,4 +1,4 @@
-//! LEB128 varints: seven bits per byte, least significant first, top bit set if more bytes follow.
+//! Writes and reads the fields of a snapshot, most of which are [varints](model::varint).
 
 use model::codec;
 use model::time::Timestamp;
@@ -7,6 +7,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::error::DecodeError;
+
+const INVALID_INTEGER: DecodeError = DecodeError::Value("integer truncated or out of range");
 
 /// Writes `value - base` in zigzag encoding.
 pub(crate) fn put_delta(out: &mut Vec<u8>, base: u64, value: u64) {
@@ -54,25 +56,13 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn take(&mut self) -> Result<u64, DecodeError> {
-        let mut value = 0;
-        for shift in (0..64).step_by(7) {
-            let byte = self.byte()?;
-            let bits = u64::from(byte & 0x7f);
-            if bits << shift >> shift != bits {
-                break;
-            }
-            value |= bits << shift;
-            if byte < 0x80 {
-                return Ok(value);
-            }
-        }
-        Err(DecodeError::Value("integer out of range"))
+        model::varint::take(&mut self.remaining).ok_or(INVALID_INTEGER)
     }
 
     /// Reads a value written by [`put_delta`].
     pub(crate) fn take_delta(&mut self, base: u64) -> Result<u64, DecodeError> {
-        let zigzag = self.take()?;
-        Ok(base.wrapping_add((zigzag >> 1) ^ (zigzag & 1).wrapping_neg()))
+        let delta = model::varint::take_delta(&mut self.remaining).ok_or(INVALID_INTEGER)?;
+        Ok(base.wrapping_add(delta))
     }
 
     /// Reads a varint that must fit in `T`.

@@ -8,8 +8,8 @@
 //! marker, because a `BCC` that is not an array is refused.
 
 use amq_protocol_types::AMQPValue;
-use amqp_codec::properties::{MessageHeaders, Properties};
-use amqp_codec::table::{self, Value};
+use message::properties::MessageExt as _;
+use message::table::{self, Value};
 use model::message::Message;
 
 use crate::dead_letter;
@@ -49,10 +49,7 @@ pub fn strip_bcc(message: Message) -> Message {
     if message.header(BCC_HEADER).is_none() {
         return message;
     }
-    let properties = Properties::parse(message.properties()).unwrap_or_default();
-    let headers = properties.headers.map(|headers| table::without_key(headers, BCC_HEADER));
-    let stripped = Properties { headers: headers.as_deref(), ..properties };
-    message.with_properties(&stripped.encode())
+    message.edit_headers(|headers| table::remove(headers, BCC_HEADER))
 }
 
 /// Returns the UTF-8 strings of an array, ignoring other items.

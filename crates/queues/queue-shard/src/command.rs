@@ -10,7 +10,6 @@ use model::flow::{FlowCause, FlowReason};
 use model::groups::ParkedAction;
 use model::id::{ConnectionId, NodeId, QueueId, Seq};
 use model::message::Message;
-use model::mqtt::parse_session_queue;
 use model::sequencing::NodeBoot;
 use model::time::Millis;
 use queue_core::command::RestoredState;
@@ -25,7 +24,7 @@ use crate::groups::GroupsRequest;
 use crate::rpc::command::{Admission, ConsumerSpec, QueueCommand};
 use crate::rpc::reply_to::ReplyTo;
 use crate::rpc::response::QueueResponse;
-use crate::spec::QueueSpec;
+use crate::spec::{QueueRole, QueueSpec};
 use crate::unacknowledged::UnacknowledgedRequest;
 use crate::view::{QueueView, ShardView};
 
@@ -245,12 +244,12 @@ pub enum ConfirmTarget {
 }
 
 impl ConfirmTarget {
-    /// Reports that the queue has not stored the message. An MQTT publisher is not told of a
-    /// session's length limit, because one subscriber must not stop it.
+    /// Reports that the queue has not stored the message. A publisher that skips subscribers
+    /// gets a confirm instead if the queue is that of one subscriber, and full.
     pub(crate) fn refuse(self, connection: Option<&ConnectionHandle>, cause: FlowCause) {
-        let is_skipped = connection.is_some_and(|connection| connection.is_mqtt)
+        let is_skipped = connection.is_some_and(|it| it.policy().skips_subscribers)
             && cause.reason == FlowReason::QueueFull
-            && cause.queue.as_deref().and_then(parse_session_queue).is_some();
+            && cause.queue.as_deref().map(QueueRole::of) == Some(QueueRole::Subscriber);
         let refusal = (!is_skipped).then_some(cause);
         match (self, connection) {
             (Self::Confirm { channel, number, .. }, Some(connection)) => {
@@ -268,7 +267,7 @@ impl ConfirmTarget {
     /// the queues for which this returns `true`.
     pub fn accepts_deleted_queue(&self, connection: Option<&ConnectionHandle>) -> bool {
         match self {
-            _ if connection.is_some_and(ConnectionHandle::is_shovel) => false,
+            _ if connection.is_some_and(|it| it.policy().moves_messages) => false,
             Self::Confirm { requires_queue, .. } => !requires_queue,
             Self::Fanout(fanout) => fanout.try_miss_queue(),
             Self::None | Self::Forwarder(_) => true,

@@ -123,20 +123,16 @@ mod tests {
     use model::id::ConnectionId;
 
     use super::*;
-    use crate::connection_handle::InFlightBytes;
+
     use crate::event_sink::EventSink;
 
     #[test]
     fn only_publishes_without_confirms_and_with_room_in_the_window_can_wait() {
-        let connection = Arc::new(ConnectionHandle {
-            id: ConnectionId(1),
-            sink: EventSink::new(Mailbox::new()),
-            totals: Arc::default(),
-            in_flight: InFlightBytes::default(),
-            is_shovel: false.into(),
-            is_mqtt: false,
-            is_will: false,
-        });
+        let connection = Arc::new(ConnectionHandle::new(
+            ConnectionId(1),
+            EventSink::new(Mailbox::new()),
+            Arc::default(),
+        ));
         let pending =
             || PendingConfirms { connection: Some(Arc::clone(&connection)), ..Default::default() };
         assert!(pending().can_wait());

@@ -29,25 +29,64 @@ pub struct ConnectionHandle {
     /// The node's counters, for counting discarded publishes.
     pub totals: Arc<Totals>,
     pub in_flight: InFlightBytes,
-    /// Set at the login; see [`Self::is_shovel`].
-    pub is_shovel: AtomicBool,
-    /// Whether the client speaks MQTT.
-    pub is_mqtt: bool,
-    /// Whether it only publishes an MQTT will, which closing the mailbox withdraws.
-    pub is_will: bool,
+    policy: OnceLock<PublisherPolicy>,
+}
+
+/// How the gateway and the queues treat a connection, where clients differ in what they need.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "the rules are independent")]
+pub struct PublisherPolicy {
+    /// Publishes and requests wait for an unavailable queue without a timeout, for as long as the
+    /// connection is open.
+    pub outwaits_queues: bool,
+    /// Publishes that still wait when the connection closes are not sent to the next leader.
+    pub withdraws_on_close: bool,
+    /// One subscriber does not stop the publisher: a message skips a subscriber's queue that is
+    /// full, and a transient message also one that is offline or causes a shortage.
+    pub skips_subscribers: bool,
+    /// A confirm makes the client delete the only other copy of a message, and a nack makes it
+    /// repeat the message for all queues. So its publishes are never dropped as duplicates,
+    /// confirmed for a deleted queue or nacked for a shortage.
+    pub moves_messages: bool,
+}
+
+impl PublisherPolicy {
+    /// An error would end the connection of an MQTT client, and make it repeat its messages for all
+    /// subscribers.
+    pub const MQTT: Self = Self {
+        outwaits_queues: true,
+        withdraws_on_close: false,
+        skips_subscribers: true,
+        moves_messages: false,
+    };
+    /// A will must not arrive after its client has returned.
+    pub const WILL: Self = Self { withdraws_on_close: true, ..Self::MQTT };
+    pub const SHOVEL: Self = Self {
+        outwaits_queues: false,
+        withdraws_on_close: false,
+        skips_subscribers: false,
+        moves_messages: true,
+    };
 }
 
 impl ConnectionHandle {
-    /// Whether publishes and requests wait for an unavailable queue without a timeout. An error would
-    /// end the connection of an MQTT client, and make it repeat its messages for all subscribers.
-    pub fn outwaits_queues(&self) -> bool {
-        self.is_mqtt && self.sink.mailbox().is_some_and(|mailbox| !mailbox.is_abandoned())
+    pub fn new(id: ConnectionId, sink: EventSink, totals: Arc<Totals>) -> Self {
+        Self { id, sink, totals, in_flight: InFlightBytes::default(), policy: OnceLock::new() }
     }
 
-    /// Whether a confirm makes the client delete the only other copy of a message. Its publishes are
-    /// then never dropped as duplicates, nor confirmed for a deleted queue.
-    pub fn is_shovel(&self) -> bool {
-        self.is_shovel.load(Ordering::Relaxed)
+    /// Sets the policy, before the first publish. Only the first call has an effect.
+    pub fn set_policy(&self, policy: PublisherPolicy) {
+        self.policy.get_or_init(|| policy);
+    }
+
+    pub fn policy(&self) -> PublisherPolicy {
+        self.policy.get().copied().unwrap_or_default()
+    }
+
+    /// Whether [`PublisherPolicy::outwaits_queues`] applies, and the connection is still open.
+    pub fn outwaits_queues(&self) -> bool {
+        self.policy().outwaits_queues
+            && self.sink.mailbox().is_some_and(|mailbox| !mailbox.is_abandoned())
     }
 
     /// Records a publish whose queue has been deleted since it was routed. The queue's name is no

@@ -9,9 +9,9 @@
 pub mod replay;
 
 use amq_protocol_types::{AMQPValue, FieldArray, FieldTable};
-use amqp_codec::delay::{DELAY_HEADER, DelayRequest, ID_HEADER};
-use amqp_codec::properties::{MessageHeaders, Properties};
-use amqp_codec::table::{self, Value};
+use message::delay::{DELAY_HEADER, DelayRequest, ID_HEADER};
+use message::properties::{MessageExt as _, Properties};
+use message::table::{self, Value};
 use model::message::Message;
 use queue_core::effect::DeadLetterReason;
 
@@ -53,7 +53,7 @@ pub(crate) fn build_dead_letter(
     exchange: &str,
     death: DeathInfo<'_>,
 ) -> DeadLetter {
-    let properties = Properties::parse(message.properties()).unwrap_or_default();
+    let properties = message.properties();
     let old_headers = properties.headers.unwrap_or_default();
     let extra_keys = ExtraRoutingKeys::from_headers(old_headers);
 
@@ -101,8 +101,7 @@ pub(crate) fn build_dead_letter(
 /// delayed exchanges from holding it again. Its ID is removed, because a consumer that publishes it
 /// with a new delay would otherwise replace another pending message.
 pub(crate) fn build_due_message(message: &Message) -> DeadLetter {
-    let properties = Properties::parse(message.properties()).unwrap_or_default();
-    let headers = properties.headers.unwrap_or_default();
+    let headers = message.headers().unwrap_or_default();
     let ExtraRoutingKeys { cc, bcc } = ExtraRoutingKeys::from_headers(headers);
     let routing_keys =
         [message.routing_key().to_owned()].into_iter().chain(cc).chain(bcc).collect();
@@ -112,11 +111,12 @@ pub(crate) fn build_due_message(message: &Message) -> DeadLetter {
     let negated = -delay.0.cast_signed();
     // Older versions of Spring AMQP read the header only as a 32-bit integer.
     let value = i32::try_from(negated).map_or(AMQPValue::LongLongInt(negated), AMQPValue::LongInt);
-    let mut headers = table::without_key(headers, ID_HEADER);
-    headers = table::without_key(&headers, DELAY_HEADER);
-    put_field(&mut headers, DELAY_HEADER, value);
-    let properties = Properties { headers: Some(&headers), ..properties }.encode();
-    DeadLetter { message: message.with_properties(&properties), routing_keys }
+    let message = message.edit_headers(|headers| {
+        table::remove(headers, ID_HEADER);
+        table::remove(headers, DELAY_HEADER);
+        put_field(headers, DELAY_HEADER, value);
+    });
+    DeadLetter { message, routing_keys }
 }
 
 /// Truncates to the 255 bytes of an AMQP short string. Arguments and policies can contain longer
@@ -206,10 +206,10 @@ pub(crate) fn put_field(fields: &mut Vec<u8>, name: &str, value: AMQPValue) {
 
 /// Returns a copy of the message with a header added or replaced.
 pub fn with_header(message: &Message, name: &str, value: AMQPValue) -> Message {
-    let properties = Properties::parse(message.properties()).unwrap_or_default();
-    let mut headers = table::without_key(properties.headers.unwrap_or_default(), name);
-    put_field(&mut headers, name, value);
-    message.with_properties(&Properties { headers: Some(&headers), ..properties }.encode())
+    message.edit_headers(|headers| {
+        table::remove(headers, name);
+        put_field(headers, name, value);
+    })
 }
 
 #[cfg(test)]

@@ -21,7 +21,8 @@ use model::id::{QueueId, Seq};
 use model::message::Message;
 use model::time::{Millis, Timestamp};
 use parking_lot::{Mutex, MutexGuard};
-use queue_core::effect::{DeadLetterReason, Removals};
+use queue_core::effect::DeadLetterReason;
+use queue_core::effect::Removals;
 use queue_core::settings::{Semantics, Settings};
 use runtime::memory::Reservation;
 use tokio::sync::Notify;
@@ -371,7 +372,9 @@ impl ShardContext {
             (Semantics::Quorum, false) => [Kind::QuorumDisabled, Kind::QuorumAtMostOnce],
             (Semantics::Quorum, true) => [Kind::QuorumDisabled, Kind::QuorumAtLeastOnce],
         };
-        for (index, exits) in Exit::FAILURES.into_iter().enumerate() {
+        for (index, exits) in
+            DeadLetterReason::ALL.map(DeadLetterReason::exits).into_iter().enumerate()
+        {
             for (kind, exit) in kinds.into_iter().zip(exits) {
                 let counter = &self.discards.dead_lettered[kind as usize][index];
                 add(counter, removals.counts[exit as usize]);

@@ -641,7 +641,7 @@ impl Forwarder {
                 self.record_drop(cx, source, routed.discard_reason, Some(routed.content.message()));
             } else if let Cause::DeadLetter(reason) = letter.cause {
                 let message = source.bodies.get(letter.seq).map(|body| &body.message);
-                cx.discard_one(source.spec, DiscardReason::DEAD_LETTERED[reason as usize], message);
+                cx.discard_one(source.spec, reason.discard_reason(), message);
             }
             self.finish(letter.seq);
         }

@@ -5,7 +5,7 @@
 
 use std::sync::{Arc, Weak};
 
-use amqp_codec::properties::Properties;
+use message::properties::MessageExt as _;
 use model::id::{QueueId, Seq};
 use model::message::Message;
 use parking_lot::Mutex;
@@ -80,5 +80,5 @@ impl HeadTimestamp {
 }
 
 fn timestamp_property(message: &Message) -> Option<u64> {
-    Properties::parse(message.properties()).ok()?.timestamp
+    message.properties().timestamp
 }

@@ -30,7 +30,6 @@ pub mod dead_letter;
 pub mod discards;
 pub mod event_sink;
 pub mod forwarder;
-pub mod group_key;
 pub mod groups;
 pub mod head_timestamp;
 pub mod inbox;

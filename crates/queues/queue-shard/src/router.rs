@@ -4,9 +4,9 @@ use std::cell::OnceCell;
 use std::sync::Arc;
 
 use amq_protocol_types::FieldTable;
-use amqp_codec::delay::DelayRequest;
-use amqp_codec::properties::Properties;
 use arc_swap::ArcSwap;
+use message::delay::DelayRequest;
+use message::properties::{MessageExt as _, Properties};
 use metadata::objects::Name;
 use metadata::objects::queue::{Location, Queue};
 use metadata::routes::content::Content;
@@ -50,7 +50,7 @@ impl Router {
     /// Reads the options of a message that the broker forwards, without validating its properties.
     /// It may have been confirmed, so it is persistent unless it says otherwise.
     pub fn delivery_options(message: &Message) -> DeliveryOptions {
-        let properties = Properties::parse(message.properties()).unwrap_or_default();
+        let properties = message.properties();
         DeliveryOptions {
             persistent: !properties.is_transient(),
             priority: properties.priority,
@@ -62,10 +62,10 @@ impl Router {
     pub fn reaches_session(state: &State, message: &Message, queue: &Queue) -> bool {
         let Some(routes) = state.routes().vhost(&queue.vhost) else { return false };
         let Some(exchange) = routes.exchange(message.exchange()) else { return false };
-        let properties = Properties::parse(message.properties()).unwrap_or_default();
+        let properties = message.properties();
         let copies = properties.recipients("CC").unwrap_or_default();
         let copies = copies.into_iter().filter_map(|key| as_utf8(Some(key)));
-        let others = model::mqtt::alternative_keys(&amqp_codec::mqtt::topic(message));
+        let others = model::mqtt::alternative_keys(&message::mqtt::topic(message));
         let others = others.iter().map(String::as_str);
         let keys: Vec<&str> = copies.chain(others).chain([message.routing_key()]).collect();
         let mut set = RouteSet::default();
@@ -85,7 +85,7 @@ impl Router {
         let state = self.state.load();
         let Some(routes) = state.routes().vhost(vhost) else { return (Vec::new(), 0) };
         let Some(exchange) = routes.exchange(exchange) else { return (Vec::new(), 0) };
-        let properties = Properties::parse(dead_letter.message.properties()).unwrap_or_default();
+        let properties = dead_letter.message.properties();
         let keys: Vec<&str> = dead_letter.routing_keys.iter().map(String::as_str).collect();
         let routed = routes.route_keys(exchange, &keys, &MessageContent::new(&properties), set);
         let queues = set.targets().iter().filter_map(|target| state.queue_by_id(target.id));
@@ -116,7 +116,7 @@ impl<'a> MessageContent<'a> {
 
 impl Content for MessageContent<'_> {
     fn headers(&self) -> Option<&FieldTable> {
-        let parse = || amqp_codec::table::parse(self.properties.headers?).ok();
+        let parse = || self.properties.header_table();
         self.headers.get_or_init(parse).as_ref()
     }
 

@@ -5,9 +5,11 @@ use metadata::objects::Name;
 use metadata::objects::queue::{Queue, QueueKind};
 use model::settings::{Deduplication, Exemption, NodeDefaults, Retention, Safeguards};
 use model::time::Millis;
-use model::{mqtt, version};
+use model::version;
 use queue_core::settings::{Semantics, Settings};
 use serde::{Deserialize, Serialize};
+
+use crate::spec::QueueRole;
 
 /// The type of a queue, which never changes, and the settings that apply to that type.
 ///
@@ -155,7 +157,7 @@ fn is_expiry_imposed(queue: &Queue, effective: &QueueSettings, defaults: NodeDef
     // Fixed, because it describes stored sessions, whatever a later default is.
     const DEFAULT: Millis = Millis(24 * 3_600_000);
     let is_maximum = |expires| expires == DEFAULT || Some(expires) == defaults.max_session_expiry;
-    mqtt::is_subscription_queue(&queue.name)
+    QueueRole::of(&queue.name) != QueueRole::Ordinary
         && effective.expires.is_some_and(is_maximum)
         && !effective.effective_policy_definition.contains_key("expires")
 }

@@ -8,6 +8,7 @@ use metadata::objects::member::Member;
 use metadata::objects::queue::{Location, Queue};
 use metadata::state::State;
 use model::id::{NodeId, QueueId};
+use model::mqtt;
 use model::sequencing::NodeBoot;
 use model::settings::NodeDefaults;
 
@@ -60,6 +61,28 @@ impl QueueSpec {
             },
             dead_letter: dead_letter.filter(|_| settings.queue().is_some()),
             settings,
+        }
+    }
+}
+
+/// Whom a queue serves, as far as that changes how it treats its clients.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum QueueRole {
+    Ordinary,
+    /// The broker has made it for the subscriptions of one client, such as an MQTT session.
+    Subscriber,
+    /// Like [`Self::Subscriber`], for a subscription that several clients share.
+    SubscriberGroup,
+}
+
+impl QueueRole {
+    pub fn of(name: &str) -> Self {
+        if !mqtt::is_subscription_queue(name) {
+            Self::Ordinary
+        } else if mqtt::parse_session_queue(name).is_some() {
+            Self::Subscriber
+        } else {
+            Self::SubscriberGroup
         }
     }
 }

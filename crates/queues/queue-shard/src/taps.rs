@@ -11,15 +11,15 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use amqp_codec::properties::{MessageHeaders as _, Properties};
-use amqp_codec::table;
 use arc_swap::ArcSwap;
+use message::properties::{MessageExt as _, Properties};
+use message::table;
+use message::tap::{TapBatch, TapSource, TapSpec, TappedMessage};
 use metadata::objects::Name;
 use model::discards::Publisher;
 use model::id::QueueId;
 use model::message::Message;
 use model::refusal::Refusal;
-use model::tap::{TapBatch, TapFilter, TapSource, TapSpec, TappedMessage};
 use parking_lot::Mutex;
 use runtime::clock;
 use runtime::memory::TAPS_BYTES;
@@ -79,7 +79,7 @@ impl Taps {
                 TapSource::Queue(id) if targets.contains(id) => std::slice::from_ref(id),
                 _ => continue,
             };
-            if !tap.skip_if_full() && matches_filter(&tap.spec.filter, message) {
+            if !tap.skip_if_full() && tap.spec.filter.matches(message, MAX_SEARCHED_BYTES) {
                 tap.push(message, queues, publisher());
             }
         }
@@ -130,7 +130,7 @@ impl Tap {
     }
 
     fn push(&self, message: &Message, queues: &[QueueId], publisher: Option<Publisher>) {
-        let properties = Properties::parse(message.properties()).unwrap_or_default();
+        let properties = message.properties();
         let headers = properties.headers.filter(|headers| headers.len() <= MAX_COPIED_BYTES);
         let headers = headers.map(|headers| table::without_key(headers, "BCC"));
         let copy = TappedMessage {
@@ -154,43 +154,4 @@ impl Tap {
 
 fn prefix<T>(items: &[T], max: usize) -> &[T] {
     &items[..items.len().min(max)]
-}
-
-fn matches_filter(filter: &TapFilter, message: &Message) -> bool {
-    let has_header = |name: &str| {
-        let Some(value) = message.header(name).filter(|_| name != "BCC") else { return false };
-        let wanted = filter.header_value.as_deref();
-        wanted.is_none_or(|wanted| value.as_text().is_some_and(|text| text.contains(wanted)))
-    };
-    let body = prefix(message.body(), MAX_SEARCHED_BYTES);
-    let in_body = |text: &str| memchr::memmem::find(body, text.as_bytes()).is_some();
-    filter.routing_key.as_deref().is_none_or(|it| matches_topic(it, message.routing_key()))
-        && filter.header.as_deref().is_none_or(has_header)
-        && filter.body.as_deref().is_none_or(in_body)
-}
-
-/// Matches like a binding of a topic exchange. Only the latest `#` ever has to take another word,
-/// so the work is at most the product of the numbers of words.
-fn matches_topic(pattern: &str, key: &str) -> bool {
-    let [mut pattern, mut key] =
-        [pattern, key].map(|it| it.split('.').take(if it.is_empty() { 0 } else { usize::MAX }));
-    let mut after_hash = None;
-    loop {
-        let wanted = pattern.next();
-        if wanted == Some("#") {
-            after_hash = Some((pattern.clone(), key.clone()));
-            continue;
-        }
-        match (wanted, key.next()) {
-            (None, None) => return true,
-            (Some(wanted), Some(word)) if wanted == "*" || wanted == word => {}
-            _ => {
-                let Some((rest, words)) = &mut after_hash else { return false };
-                if words.next().is_none() {
-                    return false;
-                }
-                (pattern, key) = (rest.clone(), words.clone());
-            }
-        }
-    }
 }

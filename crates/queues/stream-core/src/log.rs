@@ -17,8 +17,8 @@ mod tests;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use amqp_codec::properties::MessageHeaders;
-use amqp_codec::table;
+use message::properties::MessageExt as _;
+use message::table;
 use model::id::{ConsumerId, Seq};
 use model::message::Message;
 use model::packed::{PackedMap, Row};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use amq_protocol_types::{AMQPValue, FieldTable};
-use amqp_codec::properties::MessageHeaders;
+use message::properties::MessageExt as _;
 use metadata::{arguments, interval};
 use model::message::Message;
 use model::time::{Millis, Timestamp};
@@ -131,8 +131,8 @@ fn parse_filter_values(value: &AMQPValue) -> Option<BTreeSet<Vec<u8>>> {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use amqp_codec::properties::Properties;
-    use amqp_codec::table;
+    use message::properties::Properties;
+    use message::table;
 
     pub(crate) fn text(text: &str) -> AMQPValue {
         AMQPValue::LongString(text.into())

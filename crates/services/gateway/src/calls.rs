@@ -76,6 +76,14 @@ pub(super) enum Preparation {
 }
 
 impl Gateway {
+    /// Whether a request whose queue has not responded keeps waiting. It does not on a node without a
+    /// majority, whose clients should move to another.
+    pub(crate) async fn keeps_waiting(&mut self) -> bool {
+        self.record.handle.outwaits_queues()
+            && self.record.check_open().is_ok()
+            && self.wait_current().await.is_ok()
+    }
+
     pub(super) async fn dispatch_call(&mut self, request: Request) -> Result<Reply, Error> {
         let done = |()| Reply::Done;
         match request {

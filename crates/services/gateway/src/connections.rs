@@ -19,7 +19,7 @@ use model::refusal::code;
 use parking_lot::Mutex;
 use queue_core::command::Detach;
 use queue_shard::command::{Batch, Command};
-use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
+use queue_shard::connection_handle::ConnectionHandle;
 use queue_shard::event_sink::EventSink;
 use queue_shard::rpc::command::QueueCommand;
 use queue_shard::shards::Shards;
@@ -277,20 +277,8 @@ impl Connections {
 
     /// Creates a record for a management request. The record has a unique ID but is not registered.
     pub fn internal(&self) -> ConnectionRecord {
-        self.internal_for(false)
-    }
-
-    /// Like [`Self::internal`]. With `is_will`, queues treat it like an MQTT client.
-    pub(crate) fn internal_for(&self, is_will: bool) -> ConnectionRecord {
-        let handle = ConnectionHandle {
-            id: self.next_id(),
-            sink: EventSink::new(Mailbox::new()),
-            totals: Arc::default(),
-            in_flight: InFlightBytes::default(),
-            is_shovel: false.into(),
-            is_mqtt: is_will,
-            is_will,
-        };
+        let handle =
+            ConnectionHandle::new(self.next_id(), EventSink::new(Mailbox::new()), Arc::default());
         let peer = ClientEndpoint::without_socket(Ipv4Addr::UNSPECIFIED);
         ConnectionRecord::new("operator".to_owned(), peer, handle, 0)
     }

@@ -7,7 +7,6 @@ use client_api::request::{
     Binding as BindingRequest, Error, ExchangeDeclare, QueueDeclare, Reply, Request,
 };
 use metadata::access::Right;
-use metadata::arguments;
 use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers};
 use metadata::objects::Name;
 use metadata::objects::binding::{Binding, Destination};
@@ -182,15 +181,7 @@ impl Gateway {
                 _ => Err(self.queue_not_found_error(&queue.name)),
             };
         }
-        if self.record.handle.is_mqtt
-            && declare.durable
-            && arguments::string(&declare.arguments, "x-queue-type").is_none()
-        {
-            // A session cannot be a stream, but is replicated like one.
-            let default = state.vhost(vhost).and_then(|it| it.default_queue_type.as_deref());
-            let is_replicated = matches!(default, Some("quorum" | "stream"));
-            client_api::mqtt::set_queue_type(&mut declare.arguments, is_replicated);
-        }
+        self.choose_session_type(&mut declare)?;
         self.add_owner(&declare.queue, &mut declare.arguments)?;
         let generated = declare.queue.is_empty();
         let name: Name =

@@ -9,9 +9,9 @@
 //! details. Trace messages are neither confirmed nor traced themselves.
 
 use amq_protocol_types::{AMQPValue, FieldArray, FieldTable, LongString};
-use amqp_codec::properties::Properties;
-use amqp_codec::table;
 use client_api::request::{ChannelId, Delivery, Publish};
+use message::properties::{MessageExt as _, Properties};
+use message::table;
 use metadata::routes::targets::Target;
 use model::address::qualified_node_name;
 use model::message::Message;
@@ -63,7 +63,7 @@ impl Gateway {
             return;
         };
         let Some(exchange) = session.routes.exchange(TRACE_EXCHANGE) else { return };
-        let properties = Properties::parse(message.properties()).unwrap_or_default();
+        let properties = message.properties();
         let mut headers = FieldTable::default();
         headers.insert("exchange_name".into(), text(message.exchange().as_bytes()));
         headers.insert("routing_keys".into(), visible_routing_keys(message, &properties));
@@ -144,7 +144,7 @@ fn properties_table(properties: &Properties<'_>) -> FieldTable {
     }
     // They are two levels deeper in a trace message, which must be valid like any other.
     let fits = |headers: &&[u8]| table::validate_entries(headers, table::MAX_DEPTH - 2).is_ok();
-    if let Some(Ok(headers)) = properties.headers.filter(fits).map(table::parse) {
+    if let Some(headers) = properties.headers.filter(fits).and_then(|_| properties.header_table()) {
         table.insert("headers".into(), AMQPValue::FieldTable(headers));
     }
     table

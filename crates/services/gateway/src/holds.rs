@@ -86,7 +86,9 @@ impl Gateway {
     /// Without a confirm, a refused message would be lost. A shovel would send it again, also to the
     /// queues that have accepted it.
     fn accepts_nack(&self, publish: &Publish) -> bool {
-        publish.confirm.is_some() && !self.record.handle.is_shovel() && !publish.deletes_retained()
+        publish.confirm.is_some()
+            && !self.record.handle.policy().moves_messages
+            && !publish.deletes_retained()
     }
 
     /// Waits until no publish of a transaction is held.

@@ -18,7 +18,8 @@ use client_api::status::{
     AMQP_PROTOCOL, ChannelStatus, ConnectionStatus, ConsumerStatus, SessionStatus,
 };
 use model::refusal::code;
-use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
+use queue_shard::connection_handle::ConnectionHandle;
+use queue_shard::connection_handle::PublisherPolicy;
 use queue_shard::event_sink::EventSink;
 
 use crate::context::GatewayContext;
@@ -64,15 +65,10 @@ impl LocalConnection {
         let ip = if is_loopback { Ipv4Addr::LOCALHOST } else { Ipv4Addr::UNSPECIFIED };
         let peer = ClientEndpoint::without_socket(ip);
         let mailbox = Mailbox::new();
-        let record = cx.connections.add_named(name, peer, |id| ConnectionHandle {
-            id,
-            sink: EventSink::new(mailbox.clone()),
-            totals: Arc::clone(&cx.totals),
-            in_flight: InFlightBytes::default(),
-            is_shovel: true.into(),
-            is_mqtt: false,
-            is_will: false,
+        let record = cx.connections.add_named(name, peer, |id| {
+            ConnectionHandle::new(id, EventSink::new(mailbox.clone()), Arc::clone(&cx.totals))
         });
+        record.handle.set_policy(PublisherPolicy::SHOVEL);
         let mut this = Self {
             gateway: Box::new(Gateway::new(cx, record)),
             mailbox,

@@ -1,7 +1,7 @@
 //! Adds the time and the node to published messages, like RabbitMQ's incoming message interceptors.
 
-use amqp_codec::properties::Properties;
-use amqp_codec::table::{self, Value};
+use message::properties::Properties;
+use message::table::{self, Value};
 
 /// Whether a value is set on published messages.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

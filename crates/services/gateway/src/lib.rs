@@ -87,6 +87,7 @@ use model::counters::{ByteCounters, MessageCounters};
 use model::flow::{FlowAction, FlowCause, FlowReason};
 use model::id::{ConnectionId, ConsumerId, QueueId};
 use queue_shard::command::{Batch, Command, Settlement};
+use queue_shard::connection_handle::PublisherPolicy;
 use queue_shard::rpc::command::{QueueCommand, to_ranges};
 
 use crate::connection_limits::Permit;
@@ -210,7 +211,10 @@ impl Gateway {
         vhost: &str,
     ) -> Result<Self, Error> {
         // Only a will is published for a user with a client ID.
-        let record = Arc::new(cx.connections.internal_for(user.client_id.is_some()));
+        let record = Arc::new(cx.connections.internal());
+        if user.client_id.is_some() {
+            record.handle.set_policy(PublisherPolicy::WILL);
+        }
         let state = cx.router.state();
         user.check_not_expired()?;
         let access = user.access(&state, vhost).await?;

@@ -2,7 +2,6 @@
 //! close.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use amq_protocol_types::FieldTable;
 use auth::{Principal, Secret};
@@ -14,6 +13,7 @@ use metadata::objects::limit::{UserLimit, VhostLimit};
 use metadata::{access, arguments, limits};
 use model::address::ClientAddress;
 use model::refusal::{RefusalKind, code};
+use queue_shard::connection_handle::PublisherPolicy;
 
 use crate::connection_limits::{Counter, Permit};
 use crate::context::GatewayContext;
@@ -45,9 +45,13 @@ impl Gateway {
             Some(login::truncate_for_log(&value).to_owned())
         };
         let client_name = property("connection_name");
-        if client_name.as_ref().is_some_and(|name| name.starts_with(SHOVEL_NAME_PREFIX)) {
-            self.record.handle.is_shovel.store(true, Ordering::Relaxed);
-        }
+        // A shovel of another broker can be recognised only by its name.
+        let is_shovel = client_name.as_ref().is_some_and(|it| it.starts_with(SHOVEL_NAME_PREFIX));
+        self.record.handle.set_policy(match protocol {
+            ClientProtocol::Mqtt => PublisherPolicy::MQTT,
+            _ if is_shovel => PublisherPolicy::SHOVEL,
+            _ => PublisherPolicy::default(),
+        });
         let client_id = property("client_id").filter(|_| protocol == ClientProtocol::Mqtt);
         self.client_name = client_name.or_else(|| client_id.clone());
         let within_limits = limits::check_session_table("client_properties", &client_properties);

@@ -12,7 +12,6 @@
 pub mod client_ids;
 mod closed_session;
 mod delivery;
-mod outages;
 mod ownership;
 pub mod retained;
 pub mod turns;
@@ -25,7 +24,8 @@ use bytes::Bytes;
 use client_api::mqtt::{
     CloseSession, OpenSession, SessionExpiry, StoredSession, StoredSubscription, Will,
 };
-use client_api::request::{Error, Publish, Reply};
+use client_api::request::{Error, Publish, QueueDeclare, Reply};
+use client_api::status::ClientProtocol;
 use metadata::access::{Access, Right};
 use metadata::arguments;
 use metadata::command::Command;
@@ -35,7 +35,8 @@ use metadata::objects::queue::Queue;
 use metadata::routes::targets::Target;
 use metadata::state::State;
 use model::id::ConnectionId;
-use model::mqtt::session_queues;
+use model::message::Message;
+use model::mqtt::{parse_session_queue, session_queues};
 use model::refusal::code;
 use model::version::V2;
 use queue_shard::command::Command as ShardCommand;
@@ -77,6 +78,22 @@ pub(crate) fn subscriptions(
     bindings
 }
 
+/// The session whose queue `message` names in the default exchange. Routing leaves sessions out,
+/// because only their owners may publish to them.
+pub(crate) fn addressed_session(
+    state: &State,
+    access: &Access,
+    message: &Message,
+) -> Result<Option<Target>, Error> {
+    let key = message.routing_key();
+    let is_session = message.exchange().is_empty() && parse_session_queue(key).is_some();
+    let Some(queue) = is_session.then(|| state.queue(&access.vhost, key)).flatten() else {
+        return Ok(None);
+    };
+    access.check_session(state, &queue.name)?;
+    Ok(Some(Target::new(queue.id, queue.durable)))
+}
+
 /// Checks that the user may receive the messages of a subscription.
 pub(crate) fn check_subscription(
     state: &State,
@@ -91,7 +108,7 @@ impl VhostSession {
     /// Checks the permissions for a publish that happens later.
     pub(crate) async fn authorize_publish(&self, publish: &Publish) -> Result<(), Error> {
         let (exchange, key) = (publish.message.exchange(), publish.message.routing_key());
-        let topic = amqp_codec::mqtt::topic(&publish.message);
+        let topic = message::mqtt::topic(&publish.message);
         let check = |access: &Access| {
             self.state.check_routing_key(access, Right::Write, exchange, key, Some(&topic))
         };
@@ -135,6 +152,7 @@ impl VhostSession {
 }
 
 impl Gateway {
+    #[expect(clippy::too_many_lines, reason = "one sequence of dependent steps")]
     pub(super) async fn open_session(&mut self, open: OpenSession) -> Result<Reply, Error> {
         let OpenSession { client_id, clean_start, expiry, will } = open;
         if let Some(will) = &will {
@@ -306,14 +324,19 @@ impl Gateway {
         Ok(())
     }
 
-    /// Removes the offline sessions from the `targets` of a transient message, if it comes from an
-    /// MQTT client and thus has QoS 0. Returns `None` if all targets remain.
-    pub(super) fn skip_offline_sessions(&self, targets: &[Target]) -> Option<Vec<Target>> {
-        let VhostSession { state, access, .. } = self.phase.as_open()?;
-        // The queues of other sessions end with their connections.
-        let is_kept = |target: &Target| !(target.durable && state.is_session_offline(target.id));
-        let skips = access.is_mqtt_client() && !targets.iter().all(is_kept);
-        skips.then(|| targets.iter().copied().filter(is_kept).collect())
+    /// Makes the durable queue of an MQTT session replicated if its virtual host's queues are.
+    pub(super) fn choose_session_type(&self, declare: &mut QueueDeclare) -> Result<(), Error> {
+        if self.record.peer.protocol == ClientProtocol::Mqtt
+            && declare.durable
+            && arguments::string(&declare.arguments, "x-queue-type").is_none()
+        {
+            let VhostSession { state, vhost, .. } = self.phase.session()?;
+            // A session cannot be a stream, but is replicated like one.
+            let default = state.vhost(vhost).and_then(|it| it.default_queue_type.as_deref());
+            let is_replicated = matches!(default, Some("quorum" | "stream"));
+            client_api::mqtt::set_queue_type(&mut declare.arguments, is_replicated);
+        }
+        Ok(())
     }
 
     /// The claim of an MQTT connection to its client ID.

@@ -1,12 +1,13 @@
 //! `basic.publish`: validation in RabbitMQ's order, routing, and staging for the target queues.
 
+mod dispatch;
 mod transaction;
 
 use std::sync::Arc;
 
-use amqp_codec::mqtt::TOPIC_HEADER;
-use amqp_codec::properties::{MessageHeaders as _, Properties};
 use client_api::request::{ChannelId, Error, Event, Publish};
+use message::mqtt::TOPIC_HEADER;
+use message::properties::{MessageExt as _, Properties};
 use metadata::access::{Access, Right};
 use metadata::objects::exchange::ExchangeKind;
 use metadata::refusal::Refusal;
@@ -16,21 +17,20 @@ use metadata::routes::targets::Target;
 use model::discards::Publisher;
 use model::flow::{FlowCause, FlowReason};
 use model::message::Message;
-use model::mqtt;
 use model::refusal::code;
-use model::set_aside::Reason;
 use model::time::Millis;
 use queue_shard::cc_bcc;
 use queue_shard::command::ConfirmTarget;
 use queue_shard::connection_handle::{FanoutConfirm, OnComplete};
 use queue_shard::discards::{DiscardReason, Origin};
 use queue_shard::router::{DeliveryOptions, MessageContent, parse_expiration};
+use queue_shard::spec::QueueRole;
 use runtime::clock;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use crate::meters::Flood;
-use crate::{Gateway, Kind, VhostSession, reply_to};
+use crate::{Gateway, Kind, VhostSession, mqtt, reply_to};
 
 /// How the outcome of a publish is reported.
 pub(crate) enum ConfirmMode {
@@ -240,7 +240,7 @@ impl Gateway {
                 config.frame_size
             )));
         }
-        Ok(message.with_properties(&properties))
+        Ok(message.with_encoded_properties(&properties))
     }
 
     fn publish_checked(
@@ -294,29 +294,22 @@ impl Gateway {
         {
             self.routing.cache(message, &targets);
         }
-        if name.is_empty()
-            && mqtt::parse_session_queue(message.routing_key()).is_some()
-            && let Some(queue) = state.queue(vhost, message.routing_key())
+        let key = message.routing_key();
+        if publish.options.as_ref().is_some_and(|it| it.requires_queue)
+            && state.queue(vhost, key).is_none_or(|queue| queue.is_internal())
         {
-            access.check_session(state, &queue.name)?;
-            targets.push(Target::new(queue.id, queue.durable));
+            return Err(Error::not_found(format!("no queue '{key}' in vhost '{vhost}'")));
         }
+        targets.extend(mqtt::addressed_session(state, access, message)?);
         if let Some(extra) = &publish.options {
-            let key = message.routing_key();
-            if extra.requires_queue
-                && state.queue(vhost, key).is_none_or(|queue| queue.is_internal())
-            {
-                return Err(Error::not_found(format!("no queue '{key}' in vhost '{vhost}'")));
-            }
             if !extra.alternative_keys.is_empty() {
                 let keys: Vec<&str> = extra.alternative_keys.iter().map(String::as_str).collect();
                 let (routed, found) = self.routing.route(session, &exchange, &keys, &content);
                 check_complete(routed, name)?;
-                targets.extend(found.iter().filter(|target| {
-                    state
-                        .queue_by_id(target.id)
-                        .is_some_and(|it| mqtt::is_subscription_queue(&it.name))
-                }));
+                let role = |id| state.queue_by_id(id).map(|queue| QueueRole::of(&queue.name));
+                let subscribes =
+                    |it: &&Target| role(it.id).is_some_and(|it| it != QueueRole::Ordinary);
+                targets.extend(found.iter().filter(subscribes));
                 Target::dedup(&mut targets);
             }
             let store = self.retained_store().filter(|_| extra.retain);
@@ -374,8 +367,8 @@ impl Gateway {
         let Some(address) = self.consumers.reply_address(channel) else {
             return Err(Error::precondition("fast reply consumer does not exist"));
         };
-        let rewritten = Properties { reply_to: Some(address.as_bytes()), ..*properties };
-        Ok(message.with_properties(&rewritten.encode()))
+        let reply_to = Some(address.as_bytes());
+        Ok(message.with_properties(&Properties { reply_to, ..*properties }))
     }
 
     /// Whether a reply address belongs to the vhost of this connection.
@@ -396,91 +389,6 @@ impl Gateway {
         self.confirm_unrouted(mode);
     }
 
-    /// Counts and traces a routed message, then stages it. An unroutable message is returned, set
-    /// aside or dropped.
-    fn dispatch_routed(
-        &mut self,
-        publish: Publish,
-        options: &DeliveryOptions,
-        mut targets: &[Target],
-        mode: &mut ConfirmMode,
-    ) -> Result<(), Error> {
-        if targets.len() > 1 {
-            let bytes = publish.message.encoded_len() * (targets.len() - 1);
-            self.outbox.add_copies(self.phase.session()?, bytes)?;
-        }
-        let online = if options.persistent { None } else { self.skip_offline_sessions(targets) };
-        let may_be_lost = targets.is_empty() && mode.is_confirmed(&publish);
-        let set_aside = may_be_lost.then(|| self.reason_to_set_aside(&publish)).flatten();
-        if let ConfirmMode::DryRun(found) = mode {
-            // A reply takes too little room to be worth stopping its publisher.
-            found.extend(set_aside.filter(|it| *it == Reason::NoQueue).and_then(|_| self.store()));
-            found.extend_from_slice(online.as_deref().unwrap_or(targets));
-            found.retain(|target| options.persistent || self.marked_session(*target).is_none());
-            return Ok(());
-        }
-        if let Some((cause, others)) = self.shortage_refusal(&publish, targets) {
-            // As with a full queue, the other targets still get the message.
-            self.refuse_for_shortage(&publish, cause, targets, &others);
-            let publish = Publish { confirm: None, mandatory: false, ..publish };
-            if others.is_empty() {
-                return Ok(());
-            }
-            return self.dispatch_routed(publish, options, &others, &mut ConfirmMode::Disabled);
-        }
-        // The proxies of these queues would skip them too, but cannot return the message. A shovel
-        // would take that for a deleted queue.
-        if publish.mandatory
-            && targets.iter().all(|target| self.is_skipped(*target))
-            && !self.record.handle.is_shovel()
-        {
-            self.discard(&publish.message, DiscardReason::TemporaryQueueSkipped, targets.len());
-            targets = &[];
-        }
-        self.meters.count_routed(&publish, targets);
-        self.offer_to_taps(&publish.message, targets);
-        self.trace_publish(&publish, targets);
-        if let Some(reason) = set_aside {
-            self.set_aside(&publish, reason, options, mode);
-            return Ok(());
-        }
-        if targets.is_empty() && !publish.mandatory {
-            self.discard(&publish.message, DiscardReason::Unroutable, 1);
-        }
-        // After the counting, because a message for offline sessions is not unroutable.
-        if let Some(online) = &online {
-            let skipped = targets.len() - online.len();
-            self.discard(&publish.message, DiscardReason::SessionOffline, skipped);
-        }
-        let targets = online.as_deref().unwrap_or(targets);
-        let with_room = if options.persistent {
-            None
-        } else {
-            self.skip_marked_sessions(&publish.message, targets)
-        };
-        let targets = with_room.as_deref().unwrap_or(targets);
-        if targets.is_empty() {
-            if publish.mandatory {
-                self.return_unroutable(&publish);
-            }
-            self.confirm_unrouted(mode);
-            return Ok(());
-        }
-        let requires_queue =
-            publish.mandatory || publish.options.as_ref().is_some_and(|it| it.requires_queue);
-        let confirm_target = self.confirm_target(mode, targets.len(), requires_queue);
-        let state = &self.phase.session()?.state;
-        self.outbox.stage_enqueues(state, publish.message, options, targets, confirm_target);
-        Ok(())
-    }
-
-    /// Whether `target` is a temporary queue on a node that has failed.
-    fn is_skipped(&self, target: Target) -> bool {
-        let queue = || self.phase.as_open()?.state.queue_by_id(target.id);
-        let has_failed = |home| !self.cx.cluster.may_be_healthy(home);
-        !target.durable && queue().is_some_and(|it| self.is_home_down(it) && has_failed(it.home))
-    }
-
     /// Refuses a publish that has waited in vain for the lease. Without confirms, only an error can
     /// tell the publisher.
     pub(super) fn refuse_outdated(&mut self, publish: &Publish) -> Result<(), Error> {
@@ -488,27 +396,6 @@ impl Gateway {
         self.discard(&publish.message, DiscardReason::NoMajority, 1);
         self.nack(publish, FlowReason::NoMajority.into());
         Ok(())
-    }
-
-    /// Nacks a publish, and counts it for those of its `targets` that are not in `accepting`.
-    fn refuse_for_shortage(
-        &mut self,
-        publish: &Publish,
-        cause: FlowCause,
-        targets: &[Target],
-        accepting: &[Target],
-    ) {
-        if accepting.is_empty() {
-            self.meters.count_routed(publish, targets);
-        } else {
-            self.meters.exchange.published_out += (targets.len() - accepting.len()) as u64;
-        }
-        let refusing = targets.iter().filter(|target| !accepting.contains(target));
-        for queue in refusing.filter_map(|it| self.phase.as_open()?.state.queue_by_id(it.id)) {
-            let (discards, message) = (&self.cx.totals.discards, Some(&publish.message));
-            discards.record_copy((&**queue).into(), DiscardReason::Shortage, message);
-        }
-        self.nack(publish, cause);
     }
 
     /// Records that the exchange of `message` has not passed on `count` copies.
@@ -643,7 +530,7 @@ fn check_topic_permissions(
     keys.try_for_each(|key| access.check_topic(Right::Write, &exchange.name, key))?;
     // With the header, a publisher of any protocol chooses among the topics that share a key.
     if access.is_mqtt_client() || message.header(TOPIC_HEADER).is_some() {
-        access.check_mqtt_topic(Right::Write, &exchange.name, &amqp_codec::mqtt::topic(message))?;
+        access.check_mqtt_topic(Right::Write, &exchange.name, &message::mqtt::topic(message))?;
     }
     Ok(())
 }
@@ -654,8 +541,7 @@ fn refusal_of<E>(outcome: Result<Option<FlowCause>, E>) -> Option<FlowCause> {
 }
 
 fn parse_properties(message: &Message) -> Result<Properties<'_>, Error> {
-    Properties::parse(message.properties())
-        .map_err(|error| Error::new(code::SYNTAX_ERROR, error.to_string()))
+    message.check_properties().map_err(|error| Error::new(code::SYNTAX_ERROR, error.to_string()))
 }
 
 fn expiration(properties: &Properties<'_>) -> Result<Option<Millis>, Error> {

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use amqp_codec::properties::Properties;
-use amqp_codec::set_aside::Label;
 use client_api::request::Publish;
+use message::properties::MessageExt as _;
+use message::set_aside::Label;
 use metadata::command::{Command, DeclareQueue};
 use metadata::limits::Limits;
 use metadata::objects::Name;
@@ -65,7 +65,7 @@ impl Gateway {
             && state.has_safeguards()
             && !queue.starts_with(reply_to::ADDRESS_PREFIX)
             && !departed.contains(vhost, queue);
-        let properties = is_lost.then(|| Properties::parse(message.properties()).ok())??;
+        let properties = is_lost.then(|| message.properties())?;
         let is_reply = properties.correlation_id.is_some() && properties.reply_to.is_none();
         let reason = if is_reply { Reason::UnclaimedReply } else { Reason::NoQueue };
         (!properties.is_transient()).then_some(reason)

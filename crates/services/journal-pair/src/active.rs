@@ -91,15 +91,9 @@ pub(crate) fn open_journal(
     io_progress: &IoProgress,
 ) -> Result<(Journal, Recovery, Arc<JournalListener>), OpenFailure> {
     let listener = Arc::new(JournalListener::new(name, cx.failed.clone(), Arc::clone(&cx.alarms)));
-    let mut options = journal::options::Options::new(data);
-    options.position_file = crate::dir::position_file(&options.dir);
+    let position_file = crate::dir::position_file(&data);
+    let mut options = cx.settings.options(data, position_file);
     options.sync_tracker = cx.sync_tracker.clone();
-    options.segment_bytes = cx.settings.segment_size;
-    options.reserve_segments = cx.settings.reserve_segments;
-    options.sync_delay = cx.settings.sync_delay;
-    options.write_delay = cx.settings.write_delay;
-    options.scrub_rate = cx.settings.scrub_rate;
-    options.scrub_interval = cx.settings.scrub_interval;
     let disk = Arc::new(MonitoredDisk { disk: disk::current(), io_progress: io_progress.clone() });
     let (journal, recovery) = Journal::open(options, disk, Arc::clone(&listener) as _)
         .map_err(|error| on_open_error(cx, name, &error))?;

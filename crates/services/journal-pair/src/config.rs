@@ -1,6 +1,9 @@
 //! Configuration of journals and their replication.
 
+use std::path::PathBuf;
 use std::time::Duration;
+
+use journal::options::Options;
 
 /// The `journal.*` settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,6 +30,22 @@ pub struct JournalConfig {
     pub allow_failback: bool,
     /// Number of saved copies to retain; `None` retains all.
     pub max_saved_copies: Option<u64>,
+}
+
+impl JournalConfig {
+    /// The options of a journal in `dir` that holds no Raft logs.
+    pub fn options(&self, dir: PathBuf, position_file: Option<PathBuf>) -> Options {
+        Options {
+            position_file,
+            segment_bytes: self.segment_size,
+            reserve_segments: self.reserve_segments,
+            sync_delay: self.sync_delay,
+            write_delay: self.write_delay,
+            scrub_rate: self.scrub_rate,
+            scrub_interval: self.scrub_interval,
+            ..Options::new(dir)
+        }
+    }
 }
 
 impl JournalConfig {

@@ -9,7 +9,6 @@ use std::time::Duration;
 use journal::error::ReadError;
 use journal::journal::Journal;
 use journal::op::{Lsn, Op, Payload, PutClass, RecordMeta};
-use journal::options::Options;
 use journal::recovery::Recovery;
 use metadata::objects::journal::Journal as JournalRecord;
 use model::id::{KeyspaceId, QueueId, Seq};
@@ -126,10 +125,7 @@ pub(crate) fn open_target(
 ) -> io::Result<(Journal, Recovery, watch::Receiver<Lsn>)> {
     let listener = Arc::new(JournalListener::new(name, watch::channel(None).0, Arc::default()));
     let durable = listener.watch_durable();
-    let mut options = Options::new(dir.data_path());
-    options.position_file = crate::dir::position_file(&options.dir);
-    options.segment_bytes = settings.segment_size;
-    options.reserve_segments = settings.reserve_segments;
+    let options = settings.options(dir.data_path(), crate::dir::position_file(&dir.data_path()));
     let (journal, found) =
         Journal::open(options, disk::current(), listener).map_err(io::Error::other)?;
     Ok((journal, found, durable))

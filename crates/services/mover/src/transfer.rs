@@ -7,8 +7,8 @@ use std::time::Duration;
 use admin_api::browse::{BrowseError, BrowseQuery, BrowsedMessage, Page};
 use admin_api::moves::{MoveRequest, MoveState, MoveStatus, SkipReasons, check_permissions};
 use admin_api::set_aside;
-use amqp_codec::set_aside::Label;
 use auth::Principal;
+use message::set_aside::Label;
 use metadata::access::Access;
 use metadata::effective::QueueSettings;
 use metadata::objects::queue::{Queue, QueueKind};
@@ -236,7 +236,7 @@ fn check_refuses_overflow(state: &State, target: &Queue) -> Result<(), Stop> {
 fn content(page: &Page, seq: Seq) -> Option<(&str, &str, &[u8], &[u8])> {
     let index = page.messages.binary_search_by_key(&seq, |entry| entry.seq).ok()?;
     let message = &page.messages[index].message;
-    Some((message.exchange(), message.routing_key(), message.properties(), message.body()))
+    Some((message.exchange(), message.routing_key(), message.encoded_properties(), message.body()))
 }
 
 /// A message of the source as its target will store it.

@@ -32,11 +32,6 @@ fn members_in_zone(node: &Node, observed: &ObservedState, leaving: Option<NodeId
     zones.filter(|zone| **zone == node.zone).count()
 }
 
-/// Uses FNV-1a, which is stable across platforms and versions.
 fn placement_hash(queue: QueueId, node: NodeId) -> u64 {
-    let bytes = queue.0.to_le_bytes().into_iter().chain(node.0.to_le_bytes());
-    let mix = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
-    let hash = bytes.fold(0xcbf2_9ce4_8422_2325, mix);
-    // Mix again, because the last byte affects only a few bits.
-    (hash ^ (hash >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+    model::hash::placement(&[&queue.0.to_le_bytes(), &node.0.to_le_bytes()])
 }

@@ -17,7 +17,6 @@ use model::id::{NodeId, QueueId};
 use model::time::Millis;
 use parking_lot::Mutex;
 use raft::group::GroupId;
-use rand::Rng as _;
 use reconciler_planner::blocker::Blocker;
 use reconciler_planner::desired::DesiredState;
 use reconciler_planner::observed::ObservedState;
@@ -400,7 +399,7 @@ impl ReconcileInputs {
 
 /// Returns a random jitter in thousandths of the interval, at most ±10%.
 fn jitter() -> i16 {
-    rand::rng().random_range(-100..=100)
+    rand::random_range(-100..=100)
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 ///
 /// If [`crate::machine::ActivationMachine::needs_lease`] is true, the lease must also be usable at
 /// the time of sending (see [`crate::lease`]).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ConfirmGate {
     /// Nothing is accepted, confirmed or delivered.
     Closed,

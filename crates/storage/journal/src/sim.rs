@@ -28,11 +28,7 @@ pub struct SimRng(pub u64);
 
 impl SimRng {
     pub fn next_u64(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
+        model::hash::split_mix(&mut self.0)
     }
 
     /// Returns a number in `0..limit`. `limit` must not be zero.

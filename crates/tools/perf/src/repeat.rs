@@ -9,9 +9,9 @@ use amq_protocol::protocol::confirm::{AMQPMethod as Confirm, Select};
 use amq_protocol::protocol::queue::{AMQPMethod as Queue, Bind, Declare, Delete};
 use amqp_client::{CHANNEL, Client, Event, Start};
 use amqp_codec::ack::{self, Settlement};
-use amqp_codec::properties::Properties;
 use anyhow::{Context as _, Result, ensure};
 use clap::ValueEnum;
+use message::properties::Properties;
 
 use crate::client;
 use crate::confirms::ConfirmTracker;

@@ -135,3 +135,21 @@ fn pure_crates_have_no_impure_dependencies() {
     }
     report("pure crates", &findings);
 }
+
+/// A crate on the message path would reuse the unoptimised instances of their generic functions.
+#[test]
+fn optimised_crates_use_no_unoptimised_ones() {
+    let workspace: toml::Table =
+        fs::read_to_string(root().join("Cargo.toml")).unwrap().parse().unwrap();
+    let overrides = &workspace["profile"]["dev"]["package"];
+    let is_unoptimised = |name: &str| {
+        overrides.get(name).and_then(|it| it.get("opt-level")?.as_integer()) == Some(0)
+    };
+    let mut findings = Vec::new();
+    // The load generator is measured only in release builds.
+    for user in crates().iter().filter(|it| !is_unoptimised(&it.name) && it.folder() != "tools") {
+        let used = user.dependencies.iter().filter(|used| is_unoptimised(used));
+        findings.extend(used.map(|used| format!("{} uses {used}", user.name)));
+    }
+    report("unoptimised dependencies", &findings);
+}

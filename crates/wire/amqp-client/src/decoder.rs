@@ -311,7 +311,7 @@ mod tests {
                 .collect();
             let expected: Vec<_> = messages
                 .iter()
-                .map(|sent| [sent.route(), sent.properties(), sent.body()].map(<[u8]>::to_vec))
+                .map(|sent| [sent.route(), sent.encoded_properties(), sent.body()].map(<[u8]>::to_vec))
                 .collect();
             prop_assert_eq!(decode(&encode(&messages, 1), step).unwrap(), expected);
         }

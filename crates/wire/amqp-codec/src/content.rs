@@ -130,7 +130,7 @@ pub fn write_header(out: &mut BytesMut, channel: u16, body_len: usize, propertie
 #[inline]
 pub(crate) fn write(out: &mut OutputBuffer, channel: u16, message: &Message, frame_max: u32) {
     let body = message.body();
-    write_header(out.tail(), channel, body.len(), message.properties());
+    write_header(out.tail(), channel, body.len(), message.encoded_properties());
     let max_payload_len = max_payload_len(frame_max);
     if body.len() <= MAX_COPY_LEN && body.len() <= max_payload_len {
         if !body.is_empty() {

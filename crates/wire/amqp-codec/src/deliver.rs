@@ -12,8 +12,8 @@ use bytes::{BufMut, BytesMut};
 use model::message::Message;
 
 use crate::output::{MAX_COPY_LEN, OutputBuffer};
-use crate::reader::{ReadError, Reader};
 use crate::{content, frame, method};
+use message::reader::{ReadError, Reader};
 
 /// Class and method number of `basic.deliver`.
 pub const DELIVER: (u16, u16) = (60, 60);
@@ -111,7 +111,11 @@ fn reserve(tail: &mut BytesMut, text_len: usize, message: &Message) {
     let body_len = message.body().len();
     let body_len = if body_len <= MAX_COPY_LEN { body_len } else { 0 };
     tail.reserve(
-        FRAMING_LEN + text_len + message.route().len() + message.properties().len() + body_len,
+        FRAMING_LEN
+            + text_len
+            + message.route().len()
+            + message.encoded_properties().len()
+            + body_len,
     );
 }
 

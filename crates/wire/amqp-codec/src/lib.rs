@@ -1,6 +1,6 @@
-//! AMQP 0.9.1 codec for the broker's sessions and the load generator.
+//! The frames and methods of AMQP 0.9.1, for servers and clients.
 //!
-//! General methods, tables and properties use the `amq-protocol` crate. Per-message operations
+//! General methods use the `amq-protocol` crate. Per-message operations
 //! (publish, deliver, acknowledge) have hand-written fast paths that avoid allocation and share
 //! large bodies. Property tests compare each fast path with `amq-protocol`.
 //!
@@ -9,16 +9,10 @@
 
 pub mod ack;
 pub mod content;
-pub mod delay;
 pub mod deliver;
 pub mod frame;
 pub mod method;
-pub mod mqtt;
 pub mod output;
-pub mod properties;
 pub mod publish;
-mod reader;
-pub mod set_aside;
-pub mod table;
 #[cfg(test)]
 mod testing;

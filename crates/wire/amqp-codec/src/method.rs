@@ -12,8 +12,8 @@ use amq_protocol::protocol::{self, AMQPClass};
 use bytes::{BufMut, BytesMut};
 
 use crate::frame::{self, END, FrameKind, HEADER_LEN};
-use crate::reader::Reader;
-use crate::table::{self, TableError};
+use message::reader::Reader;
+use message::table::{self, TableError};
 
 /// An error parsing a method.
 #[derive(Debug, Clone, PartialEq, Eq)]

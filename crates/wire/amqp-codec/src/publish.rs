@@ -17,7 +17,7 @@ use crate::deliver::put_short_string;
 use crate::frame::{self, FrameKind};
 use crate::method::{self, ArgumentsError, MethodError};
 use crate::output::OutputBuffer;
-use crate::reader::{ReadError, Reader};
+use message::reader::{ReadError, Reader};
 
 /// Class and method number.
 pub const IDS: (u16, u16) = (60, 40);

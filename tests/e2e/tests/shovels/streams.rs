@@ -71,20 +71,24 @@ fn remote_stream_resumes_after_a_reconnect() {
 #[test]
 fn shovels_read_a_local_stream() {
     let node = NodeBuilder::new().start();
-    only_another_source_or_a_deletion_forgets_the_offset(&node);
-    stream_shovel_needs_a_start_and_stops_after_a_count(&node);
-    messages_can_be_moved_into_a_stream_but_not_out_of_it(&node);
-    stream_that_is_declared_again_is_copied_from_its_start(&node, false);
-    messages_that_retention_removes_first_are_reported(&node, false);
+    e2e::scenarios!(
+        only_another_source_or_a_deletion_forgets_the_offset(&node),
+        stream_shovel_needs_a_start_and_stops_after_a_count(&node),
+        messages_can_be_moved_into_a_stream_but_not_out_of_it(&node),
+        stream_that_is_declared_again_is_copied_from_its_start(&node, false),
+        messages_that_retention_removes_first_are_reported(&node, false),
+    );
 }
 
 #[test]
 fn shovels_read_a_remote_stream() {
     let node = NodeBuilder::new().start();
-    remote_stream_without_a_defined_offset_resumes(&node);
-    offsets_from_an_earlier_hop_do_not_make_a_queue_a_stream(&node);
-    stream_that_is_declared_again_is_copied_from_its_start(&node, true);
-    messages_that_retention_removes_first_are_reported(&node, true);
+    e2e::scenarios!(
+        remote_stream_without_a_defined_offset_resumes(&node),
+        offsets_from_an_earlier_hop_do_not_make_a_queue_a_stream(&node),
+        stream_that_is_declared_again_is_copied_from_its_start(&node, true),
+        messages_that_retention_removes_first_are_reported(&node, true),
+    );
 }
 
 fn only_another_source_or_a_deletion_forgets_the_offset(node: &Node) {

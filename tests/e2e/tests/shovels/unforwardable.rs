@@ -15,10 +15,12 @@ fn reset_both(small: &Node, large: &Node) -> [(Api, Client); 2] {
 fn messages_exceed_the_size_limit_of_the_destination() {
     let small = NodeBuilder::new().set("limits.message_size", "1KiB").start();
     let large = NodeBuilder::new().start();
-    single_active_consumer_resumes_with_a_new_tag(&small, &large);
-    unforwardable_messages_stay_in_the_source_and_the_others_pass(&small, &large);
-    shovel_that_keeps_its_consumer_halts_when_unforwardable_messages_fill_its_prefetch(
-        &small, &large,
+    e2e::scenarios!(
+        single_active_consumer_resumes_with_a_new_tag(&small, &large),
+        unforwardable_messages_stay_in_the_source_and_the_others_pass(&small, &large),
+        shovel_that_keeps_its_consumer_halts_when_unforwardable_messages_fill_its_prefetch(
+            &small, &large,
+        ),
     );
 }
 

@@ -34,11 +34,13 @@ fn assert_no_delivery(client: &mut Client) {
 #[test]
 fn consumers_select_their_messages() {
     let cluster = ClusterBuilder::new().size(1).start();
-    consumer_starts_at_a_named_or_numeric_offset(&cluster);
-    consumer_starts_at_a_timestamp_or_an_interval(&cluster);
-    delivery_keeps_the_properties_and_replaces_the_offset_header(&cluster);
-    filters_select_exactly_the_matching_messages(&cluster);
-    every_one_of_many_filtering_consumers_gets_its_message(&cluster);
+    e2e::scenarios!(
+        consumer_starts_at_a_named_or_numeric_offset(&cluster),
+        consumer_starts_at_a_timestamp_or_an_interval(&cluster),
+        delivery_keeps_the_properties_and_replaces_the_offset_header(&cluster),
+        filters_select_exactly_the_matching_messages(&cluster),
+        every_one_of_many_filtering_consumers_gets_its_message(&cluster),
+    );
 }
 
 fn consumer_starts_at_a_named_or_numeric_offset(cluster: &Cluster) {
@@ -160,9 +162,11 @@ fn every_one_of_many_filtering_consumers_gets_its_message(cluster: &Cluster) {
 #[test]
 fn prefetch_limits_deliveries() {
     let cluster = ClusterBuilder::new().size(1).start();
-    every_settlement_returns_prefetch_capacity_without_a_redelivery(&cluster);
-    two_consumers_on_one_channel_hold_the_same_messages(&cluster);
-    global_prefetch_is_shared_by_the_consumers_of_a_channel(&cluster);
+    e2e::scenarios!(
+        every_settlement_returns_prefetch_capacity_without_a_redelivery(&cluster),
+        two_consumers_on_one_channel_hold_the_same_messages(&cluster),
+        global_prefetch_is_shared_by_the_consumers_of_a_channel(&cluster),
+    );
 }
 
 fn every_settlement_returns_prefetch_capacity_without_a_redelivery(cluster: &Cluster) {

@@ -33,9 +33,11 @@ fn assert_not_implemented<T: Debug>(result: ClientResult<T>, reason: &str) {
 #[test]
 fn unsupported_requests_are_refused() {
     let cluster = ClusterBuilder::new().size(1).start();
-    invalid_declarations_are_refused(&cluster);
-    invalid_consumers_are_refused(&cluster);
-    destructive_reads_are_refused(&cluster);
+    e2e::scenarios!(
+        invalid_declarations_are_refused(&cluster),
+        invalid_consumers_are_refused(&cluster),
+        destructive_reads_are_refused(&cluster),
+    );
 }
 
 fn invalid_declarations_are_refused(cluster: &Cluster) {

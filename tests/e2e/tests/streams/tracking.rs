@@ -22,8 +22,10 @@ fn resume(cluster: &Cluster, node: usize, default_offset: &str) -> Client {
 #[test]
 fn settlements_advance_the_tracked_offset() {
     let cluster = ClusterBuilder::new().size(1).start();
-    consumer_resumes_at_its_lowest_unacknowledged_offset(&cluster);
-    requeued_message_holds_the_offset_unless_a_later_one_is_acknowledged(&cluster);
+    e2e::scenarios!(
+        consumer_resumes_at_its_lowest_unacknowledged_offset(&cluster),
+        requeued_message_holds_the_offset_unless_a_later_one_is_acknowledged(&cluster),
+    );
 }
 
 fn consumer_resumes_at_its_lowest_unacknowledged_offset(cluster: &Cluster) {

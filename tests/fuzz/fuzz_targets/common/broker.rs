@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use amqp_codec::properties::Properties;
-use amqp_codec::table::{self, Value};
+use message::properties::Properties;
+use message::table::{self, Value};
 use bytes::Bytes;
 use client_api::mqtt::{StoredSession, StoredSubscription};
 use client_api::request::{Binding, Delivery, Error, Event, Reply, Request, Unsettled};
@@ -94,7 +94,7 @@ impl<'a> Broker<'a> {
         match request {
             Request::Publish(_) if self.choices.one_in(16) => return Err(self.error()),
             Request::Publish(publish) => {
-                Properties::parse(publish.message.properties()).expect("valid properties");
+                Properties::parse(publish.message.encoded_properties()).expect("valid properties");
                 self.confirms.extend(publish.confirm);
                 self.published = Some(publish.message);
             }
@@ -152,7 +152,7 @@ impl<'a> Broker<'a> {
                 // Only MQTT clients can retain a message, so its topic is valid.
                 let messages = (0..self.choices.below(4)).map(|_| self.message());
                 let messages: Vec<_> =
-                    messages.filter(|it| is_valid_topic(&amqp_codec::mqtt::topic(it))).collect();
+                    messages.filter(|it| is_valid_topic(&message::mqtt::topic(it))).collect();
                 let has_more = !messages.is_empty() && self.choices.one_in(2);
                 let next = has_more.then(|| TopicCursor { after: "a".into(), ..cursor });
                 return Reply::Retained { messages, next };

@@ -71,8 +71,9 @@ pub(super) async fn inject(operator: &Operator) -> bool {
             }
         };
         let result = timeout(CLIENT_TIMEOUT, work).await;
-        // Every seed has a short grace period, after which an absent node loses its temporary queues.
+        // After the grace period, an absent node loses its temporary queues.
         let has_lost_queue = role == Role::Subscriber
+            && duration >= Duration::from_millis(operator.plan.grace_period_ms())
             && failed == [node]
             && matches!(failure, Failure::Pause | Failure::Isolation)
             && matches!(&result, Ok(Err(error)) if error.to_string().starts_with("NOT_FOUND"));

@@ -462,19 +462,16 @@ fn check_target(
         return Err(CommandError::unavailable(format!("node {name} is down; start it first")));
     }
     let run_id = target.global_parameter(RESTORE_PARAMETER).map(|marker| to_text(&marker.value));
-    // Version 0.3.0 marked a restore with the checksum of the whole file.
-    let prefixes = [backup.id, backup.checksum].map(|checksum| format!("{checksum:08x}-"));
+    let prefix = format!("{:08x}-", backup.id);
     match (run_id, find_existing_object(target)) {
         (None, None) => Ok(String::new()),
         (None, Some(object)) => Err(CommandError::data(format!(
             "the target is not empty: it has {object}. Restore into a new node or cluster"
         ))),
-        (Some(run_id), _) if !prefixes.iter().any(|prefix| run_id.starts_with(prefix)) => {
-            Err(CommandError::data(
-                "the target has an unfinished restore of another backup. Restore into a new node \
+        (Some(run_id), _) if !run_id.starts_with(&prefix) => Err(CommandError::data(
+            "the target has an unfinished restore of another backup. Restore into a new node \
                  or cluster",
-            ))
-        }
+        )),
         (Some(run_id), _) if restart => Ok(run_id),
         (Some(_), _) => Err(CommandError::data(
             "a restore of this backup is running or was interrupted. Use --restart to delete its \

@@ -2,9 +2,9 @@ use admin_api::browse::{BrowsedMessage, MessageState, Page};
 use admin_api::moves::MoveStatus;
 use admin_api::shovels::{Owner, Position, StoredShovel, StreamPosition};
 use amq_protocol_types::{AMQPValue, FieldTable};
-use amqp_codec::properties::Properties;
 use bytes::BytesMut;
 use clap::Parser as _;
+use message::properties::Properties;
 use metadata::boot::{self, DefaultUser};
 use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers};
 use metadata::coordination::CoordinationCommand;
@@ -481,7 +481,7 @@ fn message() -> impl Strategy<Value = BrowsedMessage> {
     let bytes = || vec(any::<u8>(), 0..256);
     (".{0,60}", strategies::table(), bytes(), bytes(), any::<(u32, Option<u64>)>()).prop_map(
         |(key, headers, id, body, (seq, ttl))| {
-            let headers = amqp_codec::table::encode(&headers);
+            let headers = message::table::encode(&headers);
             let (headers, message_id) = (Some(&headers[4..]), Some(&id[..]));
             let properties = Properties { headers, message_id, ..Properties::default() }.encode();
             entry(seq.into(), ttl, Message::from_parts(&key, &key, &properties, &body))

@@ -65,7 +65,6 @@ pub enum JournalCommand {
     },
     /// Replaces a node's copy with a saved copy and activates it. All messages confirmed since it
     /// was last in sync are lost.
-    #[command(alias = "restore-copy")]
     #[command(arg = short_node_option())]
     RestoreCopy {
         /// Journal name.
@@ -81,7 +80,6 @@ pub enum JournalCommand {
         confirmation: Confirmation,
     },
     /// Moves a node's unused copy to the saved copies, forcing a new initial sync.
-    #[command(alias = "discard-copy")]
     #[command(arg = short_node_option())]
     DiscardCopy {
         /// Journal name.
@@ -122,7 +120,7 @@ pub struct Confirmation {
     #[arg(long, default_value = "")]
     pub confirm: String,
     /// Print the change without applying it.
-    #[arg(long = "dry_run", alias = "dry-run")]
+    #[arg(long = "dry-run")]
     pub dry_run: bool,
 }
 
@@ -143,7 +141,7 @@ pub enum ActivationCommand {
         coordinated: Option<i64>,
         /// Treat the node as the one on which the journals were created, which may activate a
         /// journal that has never been active.
-        #[arg(long = "initial_member", alias = "initial-member", requires = "directory")]
+        #[arg(long = "initial-member", requires = "directory")]
         initial_member: bool,
     },
     /// Sets an activation sequence, offline or in the cluster. Requires `--force` and `--confirm`.
@@ -174,7 +172,7 @@ pub enum ActivationCommand {
         #[arg(long)]
         confirm: Option<String>,
         /// Print the change without applying it.
-        #[arg(long = "dry_run", alias = "dry-run")]
+        #[arg(long = "dry-run")]
         dry_run: bool,
     },
 }

@@ -262,7 +262,6 @@ pub enum QueueCommand {
         loss: LossOptions,
     },
     /// Prints where a message would be routed, or why it would not be, without publishing it.
-    #[command(alias = "test_route")]
     #[command(after_help = examples(&["explain_route shop order.paid --header region=eu"]))]
     ExplainRoute {
         /// Exchange name, or `amq.default`.
@@ -349,7 +348,7 @@ pub struct MessageSearch {
     /// Text that the value of `--header` must contain.
     #[arg(long = "header-value", requires = "header")]
     pub header_value: Option<String>,
-    /// Text that the routing key must contain.
+    /// Pattern that the routing key must match, with `*` and `#` as in a topic binding.
     #[arg(long = "routing-key")]
     pub routing_key: Option<String>,
     /// Text that the first 1 MiB of the body must contain.

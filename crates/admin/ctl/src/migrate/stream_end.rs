@@ -7,8 +7,8 @@ use admin_api::shovels::{EndpointUri, Fingerprint, RemoteUri, STREAM_OFFSET};
 use amq_protocol::protocol::{AMQPClass, basic};
 use amq_protocol_types::AMQPValue;
 use amqp_client::{Client, Event, Options};
-use amqp_codec::properties::Properties;
-use amqp_codec::table;
+use message::properties::Properties;
+use message::table;
 use runtime::net::{Socket, TcpStream};
 use tokio::time::{sleep, timeout};
 

@@ -148,7 +148,7 @@ fn changing_the_sequence_requires_confirmation() {
         assert!(err.contains("can lose confirmed messages"), "{err}");
         assert!(err.contains("repeat with --force --confirm j"), "{err}");
     }
-    let args = ["--journal", "j", "--to", "6", "--dry_run"];
+    let args = ["--journal", "j", "--to", "6", "--dry-run"];
     let (exit, out, _) = data.run("set", &args);
     assert_eq!(exit, Exit::Success);
     assert!(out.contains("can lose confirmed messages") && out.contains("was changed"), "{out}");
@@ -200,7 +200,7 @@ fn set_refuses_locked_directory() {
         assert!(data.list(&[]).starts_with("j\tUID\t5\tvalid\t"), "listing works");
         drop(lock);
     }
-    assert_eq!(data.run("set", &["--journal", "j", "--to", "5", "--dry_run"]).0, Exit::Success);
+    assert_eq!(data.run("set", &["--journal", "j", "--to", "5", "--dry-run"]).0, Exit::Success);
 }
 
 #[test]

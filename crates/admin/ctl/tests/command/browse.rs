@@ -78,7 +78,7 @@ fn test_route_prints_each_hop() {
             {"destination_type":"queue","destination":"q","routing_key":"*","arguments":{},
              "matched_key":"k"}]}]}"#;
     let (_, out, _, requests) =
-        run_ctl(&["-s", "test_route", "x", "k"], &[ok::<RouteTestResult>(route)]);
+        run_ctl(&["-s", "explain_route", "x", "k"], &[ok::<RouteTestResult>(route)]);
     let expected = "x\talternate\texchange\ty\t\t\t\ny\tmatch\tqueue\tq\t*\t{}\tk\nqueues\t[q]\n";
     assert_eq!(out, expected);
     assert!(requests[0].starts_with("POST /api/exchanges/%2F/x/route {"), "{requests:?}");

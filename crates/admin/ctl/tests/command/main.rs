@@ -501,7 +501,7 @@ fn journal_recovery_commands_send_confirmation() {
     let expected = body("\"node\":\"a\",\"uid\":\"\"");
     assert_eq!(requests, [format!("POST /api/journals/orders/adopt {expected}")]);
     let restored = r#"{"node":"leveret@b","copy":"3-1","to":3,"risks":[],"done":false}"#;
-    let args = [&["-s", "journal", "restore-copy", "orders", "3"], &confirmation[..]].concat();
+    let args = [&["-s", "journal", "restore_copy", "orders", "3"], &confirmation[..]].concat();
     let (exit, out, _, requests) = run_ctl(&args, &[(200, restored)]);
     assert_eq!(exit, Exit::Success);
     assert!(out.ends_with("nothing was changed\n"), "{out}");

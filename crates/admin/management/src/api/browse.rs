@@ -9,20 +9,18 @@ use admin_api::body::messages::{MessageProperties, PayloadEncoding};
 use admin_api::browse::{BrowseQuery, BrowsedMessage, MessageState, Page, truncated_len};
 use admin_api::selector::MessageSelector;
 use admin_api::set_aside;
-use amqp_codec::properties::{MessageHeaders, Properties};
-use axum::extract::{OriginalUri, Query};
-use axum::http::{StatusCode, Uri};
+use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use message::filter::MessageFilter;
+use message::properties::{MessageExt as _, Properties};
 use metadata::access::{self, Right};
 use metadata::objects::queue::QueueKind;
 use metadata::refusal::Refusal;
 use model::cursor::{Cursor, SeqRange};
 use model::id::QueueId;
 use model::message::Message;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};
-use serde_json::Value;
 use tokio::time::Instant;
 use utoipa::ToSchema;
 
@@ -31,8 +29,8 @@ use super::context::RequestContext;
 use super::router::{Route, handler};
 use super::{loss, queues};
 use crate::http::error::{ApiError, ApiResult};
+use crate::http::properties;
 use crate::http::response::ApiResponse;
-use crate::http::{properties, table};
 
 const DEFAULT_COUNT: usize = 50;
 const MAX_COUNT: usize = 500;
@@ -44,7 +42,7 @@ const DEFAULT_BODY_BYTES: usize = 1 << 20;
 const MAX_BODY_BYTES: usize = 4 << 20;
 /// A listing ends once its properties and payloads reach this size.
 const MAX_RESULT_BYTES: usize = 1 << 20;
-/// Larger header tables are neither shown nor searched, because parsing multiplies their size.
+/// Larger header tables are not shown, because parsing multiplies their size.
 const MAX_HEADER_BYTES: usize = 256 << 10;
 /// A search examines this many bytes of each body.
 const SEARCHED_BODY_BYTES: usize = 1 << 20;
@@ -84,9 +82,9 @@ struct BrowseParams {
     correlation_id: Option<String>,
     /// Selects messages that have a header with exactly this name.
     header: Option<String>,
-    /// Text that the value of `header` must contain. Non-string values are compared as JSON.
+    /// Text that the value of `header` must contain, or one of its items or fields.
     header_value: Option<String>,
-    /// Text that the routing key must contain.
+    /// A pattern that the routing key must match, with `*` and `#` as in a topic binding.
     routing_key: Option<String>,
     /// Text that the first 1 MiB of the body must contain.
     body: Option<String>,
@@ -164,9 +162,9 @@ pub(super) enum QueuedState {
 /// seconds.
 #[utoipa::path(get, path = "/queues/{vhost}/{name}/messages", params(BrowseParams),
     responses((status = 200, body = QueuedMessagePage)))]
-async fn list(uri: OriginalUri, cx: RequestContext) -> ApiResult {
+async fn list(cx: RequestContext) -> ApiResult {
     let queue = find_readable(&cx).await?;
-    let params: BrowseParams = parse_query(&uri.0)?;
+    let params: BrowseParams = cx.query.decode()?;
     if params.header_value.is_some() && params.header.is_none() {
         return Err(ApiError::bad_request("header_value requires header"));
     }
@@ -194,12 +192,12 @@ async fn list(uri: OriginalUri, cx: RequestContext) -> ApiResult {
 /// and the routing key.
 #[utoipa::path(get, path = "/queues/{vhost}/{name}/messages/{id}", params(MessageParams),
     responses((status = 200, body = QueuedMessage)))]
-async fn get(uri: OriginalUri, cx: RequestContext) -> ApiResult {
+async fn get(cx: RequestContext) -> ApiResult {
     let queue = match cx.param("exchange") {
         Some(_) => super::delayed::find_delay_queue(&cx, Right::Read).await?.id,
         None => find_readable(&cx).await?,
     };
-    let params: MessageParams = parse_query(&uri.0)?;
+    let params: MessageParams = cx.query.decode()?;
     let truncate = params.truncate.unwrap_or(DEFAULT_BODY_BYTES).min(MAX_BODY_BYTES);
     let not_found = || ApiError::new(StatusCode::NOT_FOUND, "not_found", "message_not_found");
     let [_, _, id] = cx.params();
@@ -254,11 +252,6 @@ fn peak_bytes(result_bytes: usize) -> usize {
     2 * Page::TARGET_BYTES + 7 * result_bytes
 }
 
-pub(super) fn parse_query<T: DeserializeOwned>(uri: &Uri) -> ApiResult<T> {
-    let query = Query::<T>::try_from_uri(uri);
-    query.map(|query| query.0).map_err(|error| ApiError::bad_request(error.body_text()))
-}
-
 /// Parses `FIRST-LAST` or `FIRST`.
 pub(super) fn parse_cursor(cursor: Option<&str>) -> ApiResult<SeqRange> {
     let Some(cursor) = cursor else { return Ok(SeqRange::ALL) };
@@ -311,10 +304,24 @@ async fn scan(
         correlation_id: params.correlation_id.clone(),
         ..MessageSelector::default()
     };
+    let filter = MessageFilter {
+        routing_key: params.routing_key.clone(),
+        header: params.header.clone(),
+        header_value: params.header_value.clone(),
+        body: params.body.clone(),
+    };
+    let is_selected = |entry: &BrowsedMessage| {
+        params.state.is_none_or(|state| state == describe_state(entry.state).0)
+            && selector.matches(&entry.message)
+            && filter.matches(&entry.message, SEARCHED_BODY_BYTES)
+    };
     let deadline = Instant::now() + MAX_SCAN_TIME;
     let mut result = QueuedMessagePage::default();
     let (mut scanned_bytes, mut result_bytes) = (0, 0);
-    let is_search = params.is_search() || cx.param("name") == Some(model::set_aside::QUEUE);
+    let is_search = params.state.is_some()
+        || selector != MessageSelector::default()
+        || filter != MessageFilter::default()
+        || cx.param("name") == Some(model::set_aside::QUEUE);
     loop {
         let wanted = if is_search { SCAN_PAGE_MESSAGES } else { count - result.scanned };
         let wanted = wanted.min(MAX_SCAN_MESSAGES - result.scanned);
@@ -326,7 +333,7 @@ async fn scan(
         for entry in &page.messages {
             result.scanned += 1;
             scanned_bytes += entry.untruncated_len();
-            if selector.matches(&entry.message) && params.matches(entry) {
+            if is_selected(entry) {
                 let item = QueuedMessage::new(entry, truncate);
                 result_bytes += item.properties.len() + item.payload.len();
                 result.items.push(item);
@@ -354,44 +361,10 @@ async fn scan(
     }
 }
 
-impl BrowseParams {
-    fn is_search(&self) -> bool {
-        self.state.is_some()
-            || self.message_id.is_some()
-            || self.correlation_id.is_some()
-            || self.header.is_some()
-            || self.routing_key.is_some()
-            || self.body.is_some()
-    }
-
-    fn matches(&self, entry: &BrowsedMessage) -> bool {
-        let message = &entry.message;
-        let in_body = |text: &str| String::from_utf8_lossy(message.body()).contains(text);
-        self.state.is_none_or(|state| state == describe_state(entry.state).0)
-            && self.routing_key.as_deref().is_none_or(|text| message.routing_key().contains(text))
-            && self.header.as_deref().is_none_or(|name| self.matches_header(message, name))
-            && self.body.as_deref().is_none_or(in_body)
-    }
-
-    fn matches_header(&self, message: &Message, name: &str) -> bool {
-        let Some(headers) = visible_headers(message) else { return false };
-        if amqp_codec::table::get(&headers, name).is_none() {
-            return false;
-        }
-        let Some(text) = self.header_value.as_deref() else { return true };
-        let parsed = amqp_codec::table::parse(&headers).unwrap_or_default();
-        match parsed.inner().get(name).map(table::value_to_json) {
-            Some(Value::String(value)) => value.contains(text),
-            Some(value) => value.to_string().contains(text),
-            None => false,
-        }
-    }
-}
-
-/// The encoded headers without `BCC`, which consumers must not see and searches must not reveal.
+/// The encoded headers without `BCC`, which consumers must not see.
 fn visible_headers(message: &Message) -> Option<Vec<u8>> {
     let headers = message.headers()?;
-    (headers.len() <= MAX_HEADER_BYTES).then(|| amqp_codec::table::without_key(headers, "BCC"))
+    (headers.len() <= MAX_HEADER_BYTES).then(|| message::table::without_key(headers, "BCC"))
 }
 
 /// Returns the state and the dead-letter reason, named as in `x-death`.
@@ -411,7 +384,7 @@ impl QueuedMessage {
     fn new(entry: &BrowsedMessage, truncate: usize) -> Self {
         let message = &entry.message;
         let (state, reason) = describe_state(entry.state);
-        let stored = Properties::parse(message.properties()).unwrap_or_default();
+        let stored = message.properties();
         let headers = visible_headers(message);
         let body = &message.body()[..truncated_len(message.body(), truncate)];
         let (payload, payload_encoding) = encode_payload(body);
@@ -444,5 +417,6 @@ pub(super) fn encode_payload(body: &[u8]) -> (String, PayloadEncoding) {
 
 /// Parses the properties of one message at a time, because they are much larger once parsed.
 fn serialize_properties<S: Serializer>(encoded: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
-    properties::to_json(encoded).serialize(serializer)
+    let parsed = Properties::parse(encoded).map_err(serde::ser::Error::custom)?;
+    properties::to_json(&parsed).serialize(serializer)
 }

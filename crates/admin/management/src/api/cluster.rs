@@ -9,6 +9,7 @@ use std::time::Duration;
 use admin_api::body::cluster::{DrainReport, ForgetRequest, ForgetResult};
 use admin_api::body::members::{LeaderCount, QueueResult, QueueSelection, RebalanceResult};
 use admin_api::body::{NumberOrText, with_fields};
+use admin_api::request::TransferLeadership;
 use admin_api::request::{Drain, JournalCopies, NodesExt as _, Revive, VerifyMember};
 use admin_api::stats_query::StatsQuery;
 use axum::http::StatusCode;
@@ -321,7 +322,8 @@ async fn rebalance_leaders(cx: &RequestContext, queues: Vec<&Queue>, token: u64)
             cx.node.renew_rebalance(token).await?;
             renewed_at = Instant::now();
         }
-        if cx.node.transfer_leadership(queue.id, to).await.is_err() {
+        let transfer = TransferLeadership { queue: queue.id, to };
+        if cx.node.call_queue_server(queue.id, transfer).await.is_err() {
             failed += 1;
         }
     }

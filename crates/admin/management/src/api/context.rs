@@ -198,7 +198,7 @@ pub(super) async fn guard(
         None => {}
     }
     let memory = UserMemory::new(api.node.memory(), &user);
-    let mut query = Query::parse(uri.query().unwrap_or_default());
+    let mut query = Query::new(uri.clone());
     query.max_response_bytes = memory.max_body_bytes();
     let cx = RequestContext {
         node: api.node,

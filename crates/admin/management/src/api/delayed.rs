@@ -1,7 +1,7 @@
 //! `/exchanges/VHOST/NAME/delayed`: the pending messages of an `x-delayed-message` exchange.
 
 use admin_api::delayed::{DelayedMessage, DelayedQuery};
-use axum::extract::OriginalUri;
+use admin_api::request::Delayed;
 use axum::http::StatusCode;
 use metadata::access::Right;
 use metadata::objects::queue::Queue;
@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::access::Access;
-use super::browse::parse_query;
 use super::context::RequestContext;
 use super::exchanges;
 use super::loss::{self, Removal};
@@ -86,14 +85,15 @@ impl From<DelayedMessage> for PendingMessage {
 /// Requires read permission on the exchange. Fails with 400 for an exchange of another type.
 #[utoipa::path(get, path = "/exchanges/{vhost}/{exchange}/delayed", params(DelayedParams),
     responses((status = 200, body = PendingMessagePage)))]
-async fn list(uri: OriginalUri, cx: RequestContext) -> ApiResult {
+async fn list(cx: RequestContext) -> ApiResult {
     let queue = find_delay_queue(&cx, Right::Read).await?;
-    let params: DelayedParams = parse_query(&uri.0)?;
+    let params: DelayedParams = cx.query.decode()?;
     let after = params.cursor.as_deref().map(parse_cursor).transpose()?.unwrap_or_default();
     let max_messages = params.count.unwrap_or(DEFAULT_COUNT).clamp(1, MAX_COUNT);
     let _memory = cx.memory.reserve(PAGE_BYTES).await?;
     let (token, queue) = (loss::listing_token(&cx, queue).await, queue.id);
-    let page = cx.node.delayed_messages(DelayedQuery { queue, after, max_messages }).await?;
+    let query = DelayedQuery { queue, after, max_messages };
+    let page = cx.node.read_queue(queue, Delayed { query }).await?;
     let response = PendingMessagePage {
         items: page.messages.into_iter().map(PendingMessage::from).collect(),
         next: page.next.map(|next| format!("{}-{}", next.due_ms, next.id)),

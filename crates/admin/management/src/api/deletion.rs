@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use admin_api::body::messages::{DeletedMessages, MessageDeletion};
 use admin_api::browse::{MessageState, Page};
-use amqp_codec::set_aside::Label;
+use admin_api::request::GroupMembers;
+use message::group;
+use message::set_aside::Label;
 use metadata::objects::queue::Queue;
 use model::cursor::{Cursor, SeqRange};
 use model::groups::MemberPage;
@@ -18,7 +20,7 @@ use model::scheduling::GroupId;
 use super::access::Access;
 use super::browse::read_page;
 use super::context::RequestContext;
-use super::groups::{find_usable, no_groups};
+use super::groups::{call_leader, find_usable, no_groups};
 use super::loss::{self, Removal};
 use super::moves::parse_ids;
 use super::router::{Route, handler};
@@ -137,7 +139,7 @@ fn select(cx: &RequestContext, removal: Removal) -> ApiResult<Selection> {
     let MessageDeletion { ids, group, group_id } = cx.decode()?;
     let id = match (ids, group, group_id) {
         (Some(ids), None, None) => return parse_ids(&ids).map(Selection::Ids),
-        (None, Some(key), None) => cx.node.group_id(key.as_bytes()),
+        (None, Some(key), None) => group::group_id(key.as_bytes()),
         (None, None, Some(id)) => u64::from_str_radix(&id, 16)
             .map(GroupId)
             .map_err(|_| ApiError::bad_request("group_id must be the id of a listed group"))?,
@@ -158,14 +160,14 @@ impl Members {
     async fn read(&mut self, cx: &RequestContext, queue: &Queue) -> ApiResult<Option<Vec<Seq>>> {
         let Some(first) = self.next else { return Ok(None) };
         let page = if let Some(id) = self.id.filter(|_| !queue.is_set_aside_store()) {
-            cx.node.group_members(queue.id, id, first).await?
+            call_leader(cx, queue, GroupMembers { queue: queue.id, id, first }).await?
         } else {
             let range = SeqRange { first: first.0, ..SeqRange::ALL };
             let Page { mut messages, next } = read(cx, queue, range).await?;
             let newest = messages.last().map_or(Seq(0), |entry| entry.seq);
-            let group = |label: Label<'_>| cx.node.group_id(label.source.as_bytes());
+            let source = |label: Label<'_>| group::group_id(label.source.as_bytes());
             messages
-                .retain(|it| self.id.is_none() || self.id == Label::read(&it.message).map(group));
+                .retain(|it| self.id.is_none() || self.id == Label::read(&it.message).map(source));
             Some(MemberPage {
                 seqs: messages.iter().map(|entry| entry.seq).collect(),
                 next: next.map(|next| Seq(next.first)),

@@ -5,14 +5,12 @@ use std::collections::BTreeSet;
 use admin_api::body::discards::{Discard, DiscardGroup, RecentDiscards};
 use admin_api::request::{Discards, NodesExt as _};
 use admin_api::view::discards::{self, DiscardQuery, DiscardReport, SeriesReport};
-use axum::extract::OriginalUri;
 use metadata::access::{self, Right};
 use model::address::qualified_node_name;
 use model::discards::{DiscardReason, Publisher, Source};
 use serde::Deserialize;
 
 use super::access::{Access, UserObject};
-use super::browse::parse_query;
 use super::context::RequestContext;
 use super::router::{Route, handler};
 use crate::http::error::{ApiError, ApiResult};
@@ -53,11 +51,11 @@ impl UserObject for Publisher {
 /// queue, or on their exchange and its topic. A node forgets its discards when it restarts.
 #[utoipa::path(get, path = "/discards", params(DiscardParams),
     responses((status = 200, body = RecentDiscards)))]
-async fn list(uri: OriginalUri, cx: RequestContext) -> ApiResult {
+async fn list(cx: RequestContext) -> ApiResult {
     let vhost = cx.param("vhost");
     let visible: BTreeSet<&str> =
         cx.visible_vhosts(vhost)?.into_iter().map(|vhost| &*vhost.name).collect();
-    let DiscardParams { queue, exchange, reason, count } = parse_query(&uri.0)?;
+    let DiscardParams { queue, exchange, reason, count } = cx.query.decode()?;
     let source = match (queue, exchange.as_deref()) {
         (Some(_), Some(_)) => return Err(ApiError::bad_request("give either queue or exchange")),
         (None, Some("amq.default")) => Some(Source::Exchange(String::new())),

@@ -13,15 +13,15 @@ use std::time::Duration;
 use admin_api::body::discards::DiscardGroup;
 use admin_api::browse::{BrowsedMessage, MessageState, Page};
 use admin_api::cluster_stats::QueueInfo;
+use admin_api::request::Unacknowledged;
 use admin_api::response;
 use admin_api::selector::MessageSelector;
 use admin_api::stats_query::StatsQuery;
 use admin_api::view::discards::DiscardQuery;
 use admin_api::view::queue::QueueState;
-use amqp_codec::properties::{MessageHeaders as _, Properties};
-use amqp_codec::set_aside::Label;
-use axum::extract::OriginalUri;
 use futures_util::future::join_all;
+use message::properties::{MessageExt as _, Properties};
+use message::set_aside::Label;
 use metadata::access::{self, Right};
 use metadata::objects::queue::{Queue, QueueKind};
 use model::cursor::{Cursor, SeqRange};
@@ -35,7 +35,7 @@ use tokio::time::Instant;
 use utoipa::ToSchema;
 
 use super::access::Access;
-use super::browse::{QueuedState, check_readable, describe_state, parse_query, read_page};
+use super::browse::{QueuedState, check_readable, describe_state, read_page};
 use super::context::RequestContext;
 use super::discards;
 use super::router::{Route, handler};
@@ -176,7 +176,7 @@ fn find_reason(
 
 fn last_death(entry: &BrowsedMessage, field: &str) -> Option<String> {
     let newest = entry.message.header("x-death")?.items()?.next()?;
-    amqp_codec::table::get(newest.bytes, field)?.as_string().map(to_text)
+    message::table::get(newest.bytes, field)?.as_string().map(to_text)
 }
 
 /// Truncates to the length of a name, because a publisher can supply `x-death`.
@@ -218,15 +218,15 @@ impl Position {
 /// changes no message, but wakes the hibernating queues that are not empty.
 #[utoipa::path(get, path = "/find/{vhost}", params(MessageSelector, FindParams),
     responses((status = 200, body = SearchStep)))]
-async fn find(uri: OriginalUri, cx: RequestContext) -> ApiResult {
+async fn find(cx: RequestContext) -> ApiResult {
     let [vhost] = cx.params();
-    let selector: MessageSelector = parse_query(&uri.0)?;
+    let selector: MessageSelector = cx.query.decode()?;
     let has_id = selector.message_id.is_some() || selector.correlation_id.is_some();
     if selector.term.is_none() && (selector.header.is_some() || !has_id) {
         let reason = "give term, message_id or correlation_id; header requires term";
         return Err(ApiError::bad_request(reason));
     }
-    let FindParams { cursor } = parse_query(&uri.0)?;
+    let FindParams { cursor } = cx.query.decode()?;
     let position = Position::parse(cursor.as_deref().unwrap_or("0-0"))
         .ok_or_else(|| ApiError::bad_request("cursor must be the next value of a step"))?;
     let access = cx.user.access(&cx.state, vhost).await?;
@@ -308,7 +308,7 @@ async fn search_queues(
                         UnacknowledgedQuery { queue: queue.id, range, max_messages: 1 },
                     ));
                 }
-                let properties = Properties::parse(entry.message.properties()).unwrap_or_default();
+                let properties = entry.message.properties();
                 items.push(FoundMessage::new(queue, infos.get(&queue.id), entry, &properties));
             }
             position.open.extend(next.map(|rest| (queue.id, rest)));
@@ -374,7 +374,8 @@ async fn add_holders(
 ) {
     let connections = visible_connections(cx).await;
     for (index, query) in held {
-        let Ok(mut page) = cx.node.unacknowledged(query).await else { return };
+        let page = cx.node.read_queue(query.queue, Unacknowledged { query }).await;
+        let Ok(mut page) = page else { return };
         let holder = page.messages.pop().map(|message| message.holder);
         items[index].holder = holder.map(|holder| describe_holder(cx, holder, &connections));
     }

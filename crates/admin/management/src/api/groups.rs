@@ -6,8 +6,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use admin_api::body::messages::PayloadEncoding;
-use axum::extract::OriginalUri;
+use admin_api::request::{Groups, Request};
+use message::group;
 use metadata::objects::queue::Queue;
+use metadata::objects::queue::QueueKind;
 use model::groups::ListedGroup;
 use model::scheduling::GroupSelection;
 use model::time::Timestamp;
@@ -15,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::access::Access;
-use super::browse::{encode_payload, parse_query};
+use super::browse::encode_payload;
 use super::context::RequestContext;
 use super::queues;
 use super::router::{Route, handler};
@@ -79,19 +81,20 @@ struct MessageGroup {
 /// because keys are read from messages. Fails with 400 for a queue without groups.
 #[utoipa::path(get, path = "/queues/{vhost}/{name}/groups", params(GroupParams),
     responses((status = 200, body = Vec<MessageGroup>)))]
-async fn list(uri: OriginalUri, cx: RequestContext) -> ApiResult {
+async fn list(cx: RequestContext) -> ApiResult {
     let queue = find_usable(&cx, "listing message groups").await?;
-    let GroupParams { key, blocked, parked } = parse_query(&uri.0)?;
+    let GroupParams { key, blocked, parked } = cx.query.decode()?;
     let selection = match (key, blocked.unwrap_or(false), parked.unwrap_or(false)) {
         (None, false, false) => GroupSelection::Largest,
         (None, true, false) => GroupSelection::Blocked,
         (None, false, true) if cx.state.has_safeguards() => GroupSelection::Parked,
         (None, false, true) => return Ok(ApiResponse::json(&Vec::<MessageGroup>::new())),
-        (Some(key), false, false) => GroupSelection::One(cx.node.group_id(key.as_bytes())),
+        (Some(key), false, false) => GroupSelection::One(group::group_id(key.as_bytes())),
         _ => return Err(ApiError::bad_request("give only one of key, blocked and parked")),
     };
     let _memory = cx.memory.reserve(LIST_BYTES).await?;
-    let listing = cx.node.groups(queue.id, selection).await?.ok_or_else(|| no_groups(&queue))?;
+    let listing = call_leader(&cx, &queue, Groups { queue: queue.id, selection }).await?;
+    let listing = listing.ok_or_else(|| no_groups(&queue))?;
     let has_holders = listing.groups.iter().any(|group| group.holder.is_some());
     let connections = if has_holders { visible_connections(&cx).await } else { BTreeMap::new() };
     let now = listing.now;
@@ -128,6 +131,18 @@ pub(super) async fn find_usable(cx: &RequestContext, operation: &str) -> ApiResu
     let queue = queue.await?;
     queues::require_destructive_reads(&queue, operation)?;
     Ok(queue)
+}
+
+/// Runs a request on the leader of `queue`. Returns `None` for a type of queue without groups.
+pub(super) async fn call_leader<T>(
+    cx: &RequestContext,
+    queue: &Queue,
+    request: impl Request<Response = Option<T>>,
+) -> ApiResult<Option<T>> {
+    if queue.kind != QueueKind::Quorum {
+        return Ok(None);
+    }
+    Ok(cx.node.call_queue_server(queue.id, request).await?)
 }
 
 pub(super) fn no_groups(queue: &Queue) -> ApiError {

@@ -9,6 +9,7 @@ use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use client_api::request::PublishOutcome;
+use message::properties::MessageExt as _;
 use metadata::refusal::Refusal;
 use model::message::Message;
 use serde::{Deserialize, Serialize};
@@ -220,7 +221,7 @@ fn without_payload(
         exchange: message.exchange().to_owned(),
         routing_key: message.routing_key().to_owned(),
         redelivered,
-        properties: properties::to_json(message.properties()),
+        properties: properties::to_json(&message.properties()),
         message_count: None,
         position: None,
         payload_bytes: message.body().len() as u64,

@@ -10,8 +10,8 @@ use admin_api::body::health::{Problem, ProblemList, ProblemObjectType, ProblemSe
 use admin_api::request::{Discards, JournalCopies, NodesExt as _};
 use admin_api::stats_query::StatsQuery;
 use admin_api::view::discards::merge;
-use amqp_codec::set_aside::Label;
 use axum::Extension;
+use message::set_aside::Label;
 use model::cursor::{Cursor, SeqRange};
 use model::discards::Source;
 use model::set_aside::Reason;

@@ -3,6 +3,7 @@
 
 use admin_api::body::TargetNode;
 use admin_api::body::members::{QueueResult, QueueSelection, QuorumMember};
+use admin_api::request::TransferLeadership;
 use admin_api::view::raft::MemberReport;
 use metadata::objects::queue::Queue;
 
@@ -46,7 +47,7 @@ async fn transfer_leadership(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     let queue = find(&cx, vhost, name)?;
     let to = replicas::resolve_node(&cx, &cx.decode::<TargetNode>()?.node)?;
-    cx.node.transfer_leadership(queue.id, to).await?;
+    cx.node.call_queue_server(queue.id, TransferLeadership { queue: queue.id, to }).await?;
     Ok(ApiResponse::NoContent)
 }
 

@@ -5,8 +5,8 @@ use admin_api::body::messages::{
     RouteTestSelection, RouteTestStep,
 };
 use amq_protocol_types::FieldTable;
-use amqp_codec::delay::DelayRequest;
-use amqp_codec::properties::Properties;
+use message::delay::DelayRequest;
+use message::properties::Properties;
 use metadata::access::{self, Right};
 use metadata::objects::binding::Binding;
 use metadata::objects::exchange::ExchangeKind;
@@ -40,7 +40,7 @@ struct TestMessage {
 
 impl Content for TestMessage {
     fn is_delayed(&self) -> bool {
-        DelayRequest::parse(&amqp_codec::table::encode(&self.headers)[size_of::<u32>()..]).is_some()
+        DelayRequest::parse(&message::table::encode(&self.headers)[size_of::<u32>()..]).is_some()
     }
 
     fn headers(&self) -> Option<&FieldTable> {
@@ -117,7 +117,7 @@ fn collect_keys(message: &TestMessage) -> ApiResult<Vec<RouteTestKey>> {
         Ok(RouteTestKey { key: validate_short_string(source, key)?, source: source.to_owned() })
     };
     let mut keys = vec![to_entry("routing_key", message.request.routing_key.clone())?];
-    let encoded = amqp_codec::table::encode(&message.headers);
+    let encoded = message::table::encode(&message.headers);
     // `Properties` takes the entries without the length prefix.
     let headers = Some(&encoded[size_of::<u32>()..]);
     let properties = Properties { headers, ..Properties::default() };

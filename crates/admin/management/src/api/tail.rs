@@ -4,10 +4,12 @@ use std::collections::BTreeSet;
 
 use admin_api::body::tail::{TailBatch, TailRequest, TailedMessage};
 use admin_api::request::{NodesExt as _, PollTap};
+use message::filter::MessageFilter;
+use message::properties::Properties;
+use message::tap::{TapSource, TapSpec, TappedMessage};
 use metadata::access::{self, Right};
 use model::discards::Source;
 use model::refusal::RefusalKind;
-use model::tap::{TapFilter, TapSource, TapSpec, TappedMessage};
 
 use super::access::Access;
 use super::browse::encode_payload;
@@ -44,7 +46,7 @@ async fn poll(cx: RequestContext) -> ApiResult {
     };
     // Otherwise `skipped` would reveal whether hidden messages match the filter.
     let pattern = spec.filter.routing_key.as_deref().unwrap_or("#");
-    if let Some(exchange) = exchange.as_ref().filter(|_| spec.filter != TapFilter::default())
+    if let Some(exchange) = exchange.as_ref().filter(|_| spec.filter != MessageFilter::default())
         && !may_read(&cx, &access, exchange, pattern).await
     {
         return Err(ApiError::not_authorised(format!(
@@ -70,7 +72,7 @@ async fn poll(cx: RequestContext) -> ApiResult {
             {
                 continue;
             }
-            result.messages.push(describe(&cx, message));
+            result.messages.push(describe(&cx, message)?);
         }
     }
     result.messages.sort_by_key(|message| message.time);
@@ -115,11 +117,11 @@ async fn authorize(
         is_administrator: cx.user.is_administrator(),
         vhost: vhost.to_owned(),
         source,
-        filter: TapFilter { routing_key, header, header_value, body },
+        filter: MessageFilter { routing_key, header, header_value, body },
     })
 }
 
-fn describe(cx: &RequestContext, mut message: TappedMessage) -> TailedMessage {
+fn describe(cx: &RequestContext, mut message: TappedMessage) -> ApiResult<TailedMessage> {
     // Text that was cut within a character must stay text.
     if let Some(error) = str::from_utf8(&message.body).err().filter(|it| it.error_len().is_none())
         && message.body.len() < message.body_bytes
@@ -130,7 +132,9 @@ fn describe(cx: &RequestContext, mut message: TappedMessage) -> TailedMessage {
     let publisher = message.publisher.filter(|publisher| cx.can_view_object(publisher));
     let (user, connection) = publisher.map(|it| (it.user, it.connection)).unzip();
     let queues = message.queues.iter().filter_map(|id| cx.state.queue_by_id(*id));
-    TailedMessage {
+    let parsed = Properties::parse(&message.properties)
+        .map_err(|error| ApiError::unavailable(format!("invalid response of a node: {error}")))?;
+    Ok(TailedMessage {
         time: message.at,
         exchange: message.exchange,
         routing_key: message.routing_key,
@@ -138,10 +142,10 @@ fn describe(cx: &RequestContext, mut message: TappedMessage) -> TailedMessage {
         queue_count: message.queue_count,
         connection,
         user,
-        properties: properties::to_json(&message.properties),
+        properties: properties::to_json(&parsed),
         headers_omitted: message.headers_omitted,
         payload,
         payload_encoding,
         payload_bytes: message.body_bytes,
-    }
+    })
 }

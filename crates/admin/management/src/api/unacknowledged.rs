@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use admin_api::request::Unacknowledged;
 use admin_api::stats_query::StatsQuery;
 use admin_api::view::connection::ConnectionInfo;
-use axum::extract::OriginalUri;
 use model::unacknowledged::{Holder, UnacknowledgedQuery};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::access::Access;
-use super::browse::{format_cursor, parse_cursor, parse_query};
+use super::browse::{format_cursor, parse_cursor};
 use super::context::RequestContext;
 use super::queues;
 use super::router::{Route, handler};
@@ -90,7 +90,7 @@ enum MessageHolderKind {
 /// Lists the unacknowledged messages of a queue with their holders, without their content.
 #[utoipa::path(get, path = "/queues/{vhost}/{name}/unacknowledged", params(UnacknowledgedParams),
     responses((status = 200, body = UnacknowledgedList)))]
-async fn list(uri: OriginalUri, cx: RequestContext) -> ApiResult {
+async fn list(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     let queue = queues::find(&cx, vhost, name)?;
     queues::require_destructive_reads(queue, "listing unacknowledged messages")?;
@@ -98,11 +98,12 @@ async fn list(uri: OriginalUri, cx: RequestContext) -> ApiResult {
         cx.require_administrator()?;
     }
     let queue = queue.id;
-    let params: UnacknowledgedParams = parse_query(&uri.0)?;
+    let params: UnacknowledgedParams = cx.query.decode()?;
     let range = parse_cursor(params.cursor.as_deref())?;
     let max_messages = params.count.unwrap_or(DEFAULT_COUNT);
     let _memory = cx.memory.reserve(PAGE_BYTES).await?;
-    let page = cx.node.unacknowledged(UnacknowledgedQuery { queue, range, max_messages }).await?;
+    let query = UnacknowledgedQuery { queue, range, max_messages };
+    let page = cx.node.read_queue(queue, Unacknowledged { query }).await?;
     let connections =
         if page.messages.is_empty() { BTreeMap::new() } else { visible_connections(&cx).await };
     let now = page.now;

@@ -417,6 +417,10 @@ mod tests {
 
     use super::*;
 
+    fn parse_query(text: &str) -> Query {
+        Query::new(format!("/?{text}").parse().unwrap())
+    }
+
     fn parse_response(response: &ApiResponse) -> Value {
         let ApiResponse::RawJson(text) = response else { panic!("unexpected {response:?}") };
         serde_json::from_slice(text).unwrap()
@@ -426,7 +430,7 @@ mod tests {
         let items = (1..=5).map(
             |n| json!({"name": format!("q{n}"), "messages": 10 - n, "stats": {"a": n, "b": 0}}),
         );
-        match respond(items, &Query::parse(query)) {
+        match respond(items, &parse_query(query)) {
             Ok(response) => parse_response(&response),
             Err(error) => json!(error.error),
         }
@@ -437,7 +441,7 @@ mod tests {
         assert_eq!(run_query("").as_array().unwrap().len(), 5);
         assert_eq!(run_query("columns=name,stats.a")[0], json!({"name": "q1", "stats": {"a": 1}}));
         let item = json!({"a": [{"b": 1, "c": 2}, {"b": 3}], "d": {"e": 4}, "f": 5});
-        let projected = select_columns(item, &Query::parse("columns=a.b,d.x,f.g,g"));
+        let projected = select_columns(item, &parse_query("columns=a.b,d.x,f.g,g"));
         assert_eq!(projected, json!({"a": [{"b": 1}, {"b": 3}]}));
         assert_eq!(run_query("sort=messages")[0]["name"], "q5");
         assert_eq!(run_query("sort=stats.a&sort_reverse=true")[0]["name"], "q5");
@@ -459,7 +463,7 @@ mod tests {
         assert_eq!(some["item_count"], 2);
         assert_eq!(run_query("pagination=true")["page"], 1);
         let empty =
-            parse_response(&respond([(); 0], &Query::parse("page=1&page_size=100")).unwrap());
+            parse_response(&respond([(); 0], &parse_query("page=1&page_size=100")).unwrap());
         assert_eq!(empty["items"], json!([]));
     }
 

@@ -1,18 +1,15 @@
 //! Conversion of message properties between JSON and the AMQP content header encoding.
 
 use admin_api::body::messages::MessageProperties;
-use amqp_codec::properties::Properties;
+use message::properties::Properties;
 use serde::Deserialize;
 
 use super::body::{JsonObject, decode};
 use super::error::{ApiError, ApiResult};
 use super::table;
 
-/// Decodes the properties of a message. Those that are malformed are omitted.
-pub fn to_json(encoded: &[u8]) -> MessageProperties {
-    let properties = Properties::parse(encoded).unwrap_or_default();
-    let headers = properties.headers.and_then(|headers| amqp_codec::table::parse(headers).ok());
-    MessageProperties::new(&properties, headers.as_ref().map(table::to_json))
+pub fn to_json(properties: &Properties<'_>) -> MessageProperties {
+    MessageProperties::new(properties, properties.header_table().as_ref().map(table::to_json))
 }
 
 /// Encodes the `properties` field of a request. Unknown names are ignored.
@@ -38,14 +35,17 @@ mod tests {
             "priority": 3, "timestamp": 5, "type": "t", "message_id": "m", "expiration": "1000",
         });
         let encoded = from_json(properties.as_object().unwrap()).unwrap();
-        assert_eq!(json!(to_json(&encoded)), properties);
+        assert_eq!(json!(to_json(&Properties::parse(&encoded).unwrap())), properties);
     }
 
     #[test]
     fn strings_are_coerced_and_invalid_values_are_rejected() {
         let encode = |properties: Value| from_json(properties.as_object().unwrap());
         let encoded = encode(json!({"delivery_mode": "2"})).unwrap();
-        assert_eq!(json!(to_json(&encoded)), json!({"delivery_mode": 2}));
+        assert_eq!(
+            json!(to_json(&Properties::parse(&encoded).unwrap())),
+            json!({"delivery_mode": 2})
+        );
         assert!(encode(json!({"priority": 256})).is_err());
         assert!(encode(json!({"type": "x".repeat(256)})).is_err());
         assert!(encode(json!({"headers": 5})).is_err());

@@ -1,8 +1,8 @@
 //! Parsing and percent-encoding of paths and query strings.
 
-use std::collections::BTreeMap;
-
+use axum::http::Uri;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use serde::de::DeserializeOwned;
 
 use super::error::{ApiError, ApiResult};
 
@@ -41,34 +41,35 @@ pub fn split_path(path: &str) -> ApiResult<Vec<Segment>> {
         .collect()
 }
 
-/// A parsed query string. Repeated parameters keep all their values, in order.
+/// The query string of a request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Query {
-    fields: BTreeMap<String, Vec<String>>,
+    uri: Uri,
+    fields: Vec<(String, String)>,
     /// A listing fails as soon as it exceeds this size.
     pub max_response_bytes: Option<usize>,
 }
 
 impl Query {
-    /// Parses `a=b&c=d`, skipping pairs that cannot be decoded.
-    pub fn parse(query: &str) -> Self {
-        let mut fields: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        for pair in query.split('&').filter(|pair| percent_decode_str(pair).decode_utf8().is_ok()) {
-            for (key, value) in form_urlencoded::parse(pair.as_bytes()).into_owned() {
-                fields.entry(key).or_default().push(value);
-            }
-        }
-        Self { fields, max_response_bytes: None }
+    pub fn new(uri: Uri) -> Self {
+        let query = Self { uri, ..Self::default() };
+        Self { fields: query.decode().expect("every query is a list of pairs"), ..query }
+    }
+
+    /// Decodes the parameters as the fields of `T`.
+    pub fn decode<T: DeserializeOwned>(&self) -> ApiResult<T> {
+        let query = axum::extract::Query::<T>::try_from_uri(&self.uri);
+        query.map(|query| query.0).map_err(|error| ApiError::bad_request(error.body_text()))
     }
 
     /// The first value of a field.
     pub fn get(&self, key: &str) -> Option<&str> {
-        self.fields.get(key)?.first().map(String::as_str)
+        self.get_all(key).next()
     }
 
-    /// All values of a field.
-    pub fn get_all(&self, key: &str) -> &[String] {
-        self.fields.get(key).map_or(&[], Vec::as_slice)
+    /// All values of a field, in order.
+    pub fn get_all(&self, key: &str) -> impl Iterator<Item = &str> {
+        self.fields.iter().filter(move |(name, _)| name == key).map(|(_, value)| &**value)
     }
 
     /// Whether the parameter has the value `true`.
@@ -111,9 +112,9 @@ mod tests {
 
     #[test]
     fn query_is_parsed_as_urlencoded_form() {
-        let query = Query::parse("name=a+b%2B&family=x&family=y&flag");
+        let query = Query::new(Uri::from_static("/?name=a+b%2B&family=x&family=y&flag&bad=%FF%"));
         assert_eq!(query.get("name"), Some("a b+"));
-        assert_eq!(query.get_all("family"), ["x", "y"]);
+        assert_eq!(query.get_all("family").collect::<Vec<_>>(), ["x", "y"]);
         assert_eq!(query.get("flag"), Some(""));
         assert!(!query.is_true("flag"));
     }

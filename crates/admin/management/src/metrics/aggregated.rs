@@ -225,6 +225,7 @@ pub fn write_queues(
 }
 
 /// Writes the `rabbitmq_global_*` families, discard counters and message sizes.
+#[expect(clippy::too_many_lines, reason = "a list of metrics")]
 pub fn write_globals(families: &mut MetricFamilies, counters: &GlobalCounters, consumers: u64) {
     let messages = &counters.clients.publishes;
     let by_protocol = [
@@ -341,8 +342,8 @@ fn write_discards(families: &mut MetricFamilies, counters: &DiscardCounters) {
     let actions = [(FlowAction::Wait, "wait"), (FlowAction::Nack, "nack")];
     let held = actions.into_iter().flat_map(|(action, name)| {
         let all = FlowReason::ALL.into_iter().zip(counters.held[action as usize]);
-        let possible = all.filter(move |((reason, ..), _)| reason.can_cause(action));
-        possible.map(move |((_, label, _), sum)| (vec![("reason", label), ("action", name)], sum))
+        let possible = all.filter(move |(reason, _)| reason.can_cause(action));
+        possible.map(move |(reason, sum)| (vec![("reason", reason.label()), ("action", name)], sum))
     });
     let help = "Total number of times that a publisher began to wait or got a nack";
     families.counters("leveret_publishes_held_total", help, held);

@@ -182,6 +182,7 @@ impl ProblemKind {
         }
     }
 
+    #[expect(clippy::too_many_lines, reason = "an arm for each problem")]
     pub(super) fn description(self) -> KindDescription {
         use ProblemObjectType::{
             Cluster, Connection, Exchange, Journal, Node, Queue, Shovel, Vhost,
@@ -371,7 +372,7 @@ impl ProblemKind {
                 Journal,
                 "A blocked copy prevents the replication of",
                 "Discard that copy with `leveretctl journal discard_copy`, or continue from it with \
-                 `leveretctl journal adopt`. Either can lose messages; preview it with `--dry_run`.",
+                 `leveretctl journal adopt`. Either can lose messages; preview it with `--dry-run`.",
                 ACTIVATION_LIST,
             ),
             Self::JournalOutOfSync => (

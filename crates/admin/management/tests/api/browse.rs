@@ -2,7 +2,7 @@
 
 use admin_api::AdminApi as _;
 use amq_protocol_types::FieldTable;
-use amqp_codec::properties::Properties;
+use message::properties::Properties;
 use metadata::command::{Command, DeclareQueue};
 use model::id::ConnectionId;
 use model::message::Message;

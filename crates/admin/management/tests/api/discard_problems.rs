@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use admin_api::view::raft::RaftRole;
-use amqp_codec::properties::Properties;
+use message::properties::Properties;
 use model::discards::DiscardReason::{
     DeadLetterCycle, DeadLetterUnroutable, DeliveryLimit, Expired, Returned, Unroutable,
 };

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use amqp_codec::properties::Properties;
+use message::properties::Properties;
 use model::discards::{DiscardReason, DiscardSeries, DiscardedMessage, Publisher, Source};
 use model::id::NodeId;
 use model::message::Message;

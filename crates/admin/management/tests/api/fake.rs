@@ -8,7 +8,6 @@ use std::time::Duration;
 use admin_api::AdminApi;
 use admin_api::browse::{BrowseError, BrowseQuery, BrowsedMessage, Page};
 use admin_api::cluster_stats::NodeNames;
-use admin_api::delayed::{DelayedPage, DelayedQuery};
 use admin_api::member_health::{ClusterHealth, NodeProgress, ReplicaProgress};
 use admin_api::members::{MemberChangeOutcome, MemberChangeResult, MemberError};
 use admin_api::moves::{MoveRequest, MoveState, MoveStatus};
@@ -45,12 +44,10 @@ use model::address::ClientAddress;
 use model::counters::{GlobalCounters, JournalStats, QueueExchangeCounter};
 use model::cursor::DelayedPosition;
 use model::flow::FlowReason;
-use model::groups::{GroupList, MemberPage, ParkedAction};
+use model::groups::ParkedAction;
 use model::id::{NodeId, QueueId, Seq};
 use model::message::Message;
-use model::scheduling::{GroupId, GroupSelection};
 use model::stream::{OffsetCommand, OffsetReply};
-use model::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
 use parking_lot::Mutex;
 
 use self::clients::channel;
@@ -96,8 +93,8 @@ struct Inner {
     /// The ID of a move is its index.
     moves: Vec<MoveStatus>,
     shovels: Vec<ShovelStatus>,
-    tap_batch: model::tap::TapBatch,
-    polled_taps: Vec<model::tap::TapSpec>,
+    tap_batch: message::tap::TapBatch,
+    polled_taps: Vec<message::tap::TapSpec>,
     connections: Vec<ConnectionInfo>,
     peers: Vec<(String, NodeReport)>,
     unreachable: BTreeMap<NodeId, String>,
@@ -712,15 +709,6 @@ impl AdminApi for FakeNode {
         })
     }
 
-    fn transfer_leadership(&self, queue: QueueId, to: NodeId) -> Answer<'_, ()> {
-        Box::pin(async move {
-            if to == LOCAL_ID {
-                return Ok(());
-            }
-            Err(Refusal::unavailable(format!("failed to transfer leadership of {queue}")))
-        })
-    }
-
     fn add_member(&self, queue: QueueId, node: NodeId) -> BoxFuture<'_, MemberChangeResult> {
         Box::pin(async move {
             let added = self.apply(Command::AddMember { queue, node: node.0 });
@@ -791,25 +779,8 @@ impl AdminApi for FakeNode {
         Box::pin(async move { Ok(self.read_page(query)) })
     }
 
-    fn unacknowledged(&self, _: UnacknowledgedQuery) -> Answer<'_, UnacknowledgedPage> {
-        Box::pin(async move { Ok(self.held_messages()) })
-    }
-
-    fn group_id(&self, key: &[u8]) -> GroupId {
-        groups::group_id(key)
-    }
-
-    fn groups(&self, queue: QueueId, selection: GroupSelection) -> Answer<'_, Option<GroupList>> {
-        Box::pin(async move { Ok(self.list_groups(queue, selection)) })
-    }
-
-    fn group_members(
-        &self,
-        queue: QueueId,
-        id: GroupId,
-        first: Seq,
-    ) -> Answer<'_, Option<MemberPage>> {
-        Box::pin(async move { Ok(self.list_members(queue, id, first)) })
+    fn find_server(&self, _: QueueId) -> BoxFuture<'_, Option<NodeId>> {
+        Box::pin(async { Some(LOCAL_ID) })
     }
 
     fn delete_messages<'a>(
@@ -838,10 +809,6 @@ impl AdminApi for FakeNode {
     fn local_shovels(&self) -> Vec<ShovelStatus> {
         let inner = self.inner.lock();
         inner.shovels.iter().filter(|status| status.node == LOCAL_NAME).cloned().collect()
-    }
-
-    fn delayed_messages(&self, query: DelayedQuery) -> Answer<'_, DelayedPage> {
-        Box::pin(async move { self.read_delayed(&query) })
     }
 
     fn cancel_delayed(&self, queue: QueueId, id: u64) -> Answer<'_, bool> {

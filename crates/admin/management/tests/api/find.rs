@@ -3,7 +3,7 @@
 use admin_api::AdminApi as _;
 use admin_api::view::queue::QueueStats;
 use admin_api::view::raft::RaftRole;
-use amqp_codec::properties::Properties;
+use message::properties::Properties;
 use model::discards::{DiscardReason, DiscardSeries, DiscardedMessage, Source};
 use model::id::NodeId;
 use model::message::Message;

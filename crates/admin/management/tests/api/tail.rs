@@ -1,8 +1,8 @@
 //! Watching the messages of an exchange or a queue.
 
+use message::tap::{TapBatch, TappedMessage};
 use model::discards::Publisher;
 use model::id::NodeId;
-use model::tap::{TapBatch, TappedMessage};
 use serde_json::json;
 
 use crate::fake::{LOCAL_ID, LOCAL_NAME};

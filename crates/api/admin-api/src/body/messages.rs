@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU64;
 
-use amqp_codec::properties::Properties;
+use message::properties::Properties;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use utoipa::ToSchema;

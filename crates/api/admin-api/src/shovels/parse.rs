@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use amq_protocol_types::{AMQPValue, FieldTable};
-use amqp_codec::properties::Properties;
+use message::properties::Properties;
 use serde_json::{Map, Value};
 
 use super::{
@@ -360,7 +360,8 @@ fn properties(key: &str, value: &Value) -> Result<Map<String, Value>, String> {
     let encoded =
         from_json::properties(&fields, None).map_err(|error| format!("{key}: {error}"))?;
     // The destination would refuse every message.
-    if let Ok(Properties { expiration: Some(text), .. }) = Properties::parse(&encoded)
+    let parsed = Properties::parse(&encoded).map_err(|error| format!("{key}: {error}"))?;
+    if let Some(text) = parsed.expiration
         && String::from_utf8_lossy(text).parse::<u64>().is_err()
     {
         return Err(format!("{key}: expiration should be a number of milliseconds"));

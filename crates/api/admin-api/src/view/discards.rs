@@ -1,6 +1,6 @@
 //! The recent discards of a node, as it sends them to another.
 
-use amqp_codec::properties::Properties;
+use message::properties::MessageExt as _;
 use model::discards::{DiscardReason, DiscardSeries, DiscardedMessage, Publisher, Source};
 use serde::{Deserialize, Serialize};
 
@@ -63,7 +63,7 @@ impl DiscardQuery {
         let source = is_selected.then(|| series.source.clone().map(|name| name.to_string()));
         let source = source.filter(|it| self.source.as_ref().is_none_or(|wanted| wanted == it))?;
         let describe = |listed: &DiscardedMessage| {
-            let properties = Properties::parse(listed.message.properties()).unwrap_or_default();
+            let properties = listed.message.properties();
             let text = |bytes: Option<&[u8]>| bytes.map(|it| String::from_utf8_lossy(it).into());
             DiscardReport {
                 at: to_wall_time(listed.at.0),

@@ -1,6 +1,5 @@
 use std::collections::BTreeMap;
 
-use jsonwebtoken::EncodingKey;
 use metadata::access::{ExternalPermissions as _, Resource, Right};
 use metadata::state::State;
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
@@ -16,9 +15,15 @@ use crate::{Authenticator, Secret};
 const NOW_MS: u64 = 1_000_000;
 
 struct Issuer {
-    private: EncodingKey,
+    private: Ed25519KeyPair,
     public: Vec<u8>,
     config: OAuth2Config,
+}
+
+fn token<S: AsRef<[u8]>>(algorithm: &str, claims: &Value, sign: impl Fn(&[u8]) -> S) -> String {
+    let parts = [&json!({"typ": "JWT", "alg": algorithm}), claims];
+    let message = parts.map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
+    format!("{message}.{}", URL_SAFE_NO_PAD.encode(sign(message.as_bytes())))
 }
 
 impl Issuer {
@@ -36,7 +41,7 @@ impl Issuer {
             ..OAuth2Config::default()
         };
         let public = pair.public_key().as_ref().to_vec();
-        Self { private: EncodingKey::from_ed_der(pkcs8.as_ref()), public, config }
+        Self { private: pair, public, config }
     }
 
     /// Signs valid claims with `changes` applied. A null value removes a claim.
@@ -45,7 +50,7 @@ impl Issuer {
         let mut claims = valid.as_object().unwrap().clone();
         claims.extend(changes.as_object().unwrap().clone());
         claims.retain(|_, value| !value.is_null());
-        jsonwebtoken::encode(&Header::new(Algorithm::EdDSA), &claims, &self.private).unwrap()
+        token("EdDSA", &claims.into(), |message| self.private.sign(message))
     }
 
     fn jwk(&self) -> Value {
@@ -146,8 +151,8 @@ fn forged_signatures_are_refused() {
     // The public key must not serve as an HMAC secret, whatever the configuration says.
     issuer.config.algorithms.push("HS256".into());
     let claims: Value = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(payload).unwrap()).unwrap();
-    let secret = EncodingKey::from_secret(&issuer.public);
-    let confused = jsonwebtoken::encode(&Header::new(Algorithm::HS256), &claims, &secret).unwrap();
+    let secret = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &issuer.public);
+    let confused = token("HS256", &claims, |message| ring::hmac::sign(&secret, message));
     assert!(issuer.verify(&confused).is_err());
     assert!(Key::parse(&json!({"kty": "oct", "k": "c2VjcmV0"})).is_none());
 }
@@ -163,9 +168,7 @@ fn critical_header_parameters_are_refused() {
         (r#"{"alg":"EdDSA","crit":[]}"#, false),
     ] {
         let message = format!("{}.{payload}", URL_SAFE_NO_PAD.encode(header));
-        let signature =
-            jsonwebtoken::crypto::sign(message.as_bytes(), &issuer.private, Algorithm::EdDSA)
-                .unwrap();
+        let signature = URL_SAFE_NO_PAD.encode(issuer.private.sign(message.as_bytes()));
         assert_eq!(
             issuer.verify(&format!("{message}.{signature}")).is_ok(),
             is_accepted,
@@ -256,5 +259,23 @@ fn a_claim_is_one_level_of_an_mqtt_topic() {
         let scopes = Scopes::parse(["write:*/x/d.{sub}.*"].into_iter(), variables);
         let resource = Resource::MqttTopic { exchange: "x", routing_key };
         assert_eq!(scopes.allows("/", Right::Write, resource), expected, "{subject} {routing_key}");
+    }
+}
+
+/// OpenSSL has signed the tokens in the file, one for each algorithm.
+#[test]
+fn every_algorithm_verifies_only_its_own_signatures() {
+    let samples: Value = serde_json::from_str(include_str!("signed.json")).unwrap();
+    let tokens = samples["tokens"].as_array().unwrap();
+    let keys: Vec<Key> =
+        samples["keys"].as_array().unwrap().iter().map(|jwk| Key::parse(jwk).unwrap()).collect();
+    assert_eq!(tokens.len(), 8);
+    for token in tokens.iter().map(|token| token.as_str().unwrap()) {
+        let algorithm = jsonwebtoken::decode_header(token).unwrap().alg;
+        let verifying =
+            keys.chunks(1).filter(|key| verify_signature(token, algorithm, key).is_ok());
+        assert_eq!(verifying.count(), 1, "{algorithm:?}");
+        let forged = token.replace(".e30.", &format!(".{}.", URL_SAFE_NO_PAD.encode("{ }")));
+        assert!(verify_signature(&forged, algorithm, &keys).is_err(), "{algorithm:?}");
     }
 }

@@ -148,7 +148,7 @@ fn conditions(items: &[&Expr]) -> Option<Vec<Condition<String>>> {
 
 /// Returns `X` for `(?!X).`, unless it could match at the end of a name, which the dot excludes.
 fn excluded_text(expr: &Expr) -> Option<String> {
-    let [Expr::LookAround(child, LookAround::LookAheadNeg), Expr::Any { newline: false }] =
+    let [Expr::LookAround(child, LookAround::LookAheadNeg), Expr::Any { newline: false, .. }] =
         sequence(expr)[..]
     else {
         return None;

@@ -20,7 +20,7 @@ const HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 impl Hasher for NameHasher {
     fn finish(&self) -> u64 {
-        mix(self.0)
+        model::hash::mix(self.0)
     }
 
     fn write(&mut self, bytes: &[u8]) {
@@ -42,13 +42,6 @@ impl Hasher for NameHasher {
     fn write_u8(&mut self, byte: u8) {
         self.0 = (self.0 ^ u64::from(byte)).wrapping_mul(HASH_MULTIPLIER);
     }
-}
-
-/// The splitmix64 finalizer.
-pub(crate) fn mix(mut word: u64) -> u64 {
-    word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    word ^ (word >> 31)
 }
 
 /// Hashes a string. The result is stable across nodes and runs.

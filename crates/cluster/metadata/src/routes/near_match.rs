@@ -20,16 +20,16 @@ const MAX_MATCHES: usize = 5;
 /// The number of unmet conditions that are examined in one binding of a headers exchange.
 const MAX_CONDITIONS: usize = 8;
 
-/// How a message differs from a binding, from the most to the least likely mistake.
+/// How a message differs from a binding, ranked from the most to the least likely mistake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Difference {
     /// Letter case, one edit in a word, or the type of a header.
-    Misspelt,
+    Misspelt = 0,
     /// Up to two edits in a word, or a wildcard that does not apply.
-    Similar,
+    Similar = 1,
     /// Only digits, as between two devices or versions.
-    Number,
-    Other,
+    Number = 2,
+    Other = 3,
 }
 
 /// A binding that a message does not match.

@@ -108,7 +108,7 @@ impl RendezvousTable {
         self.candidates.for_each(|entry, candidate| {
             // The score is exponentially distributed with the weight as its rate, so a binding has
             // the lowest score with a probability proportional to its weight.
-            let sample = uniform(index::mix(message_hash ^ candidate.hash));
+            let sample = uniform(model::hash::mix(message_hash ^ candidate.hash));
             let score = -sample.ln() / candidate.weight;
             if score < lowest {
                 lowest = score;
@@ -141,7 +141,7 @@ impl BindingId {
             Hop::Queue(target) => target.id.0,
             Hop::Exchange(name) => index::hash(name) ^ 1 << 63,
         };
-        index::mix(destination.wrapping_add(1))
+        model::hash::mix(destination.wrapping_add(1))
             ^ index::hash(&self.key).rotate_left(1)
             ^ index::hash(&self.arguments).rotate_left(2)
     }

@@ -27,6 +27,7 @@ use crate::store::record::{self, VERSION};
 
 /// Adds a record to the state. The objects it refers to must already be loaded, which tag order
 /// guarantees.
+#[expect(clippy::too_many_lines, reason = "an arm for each record")]
 pub(super) fn insert_record(state: &mut State, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
     let tag = key.first().copied().unwrap_or_default();
     match tag {

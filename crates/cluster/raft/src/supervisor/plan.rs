@@ -105,10 +105,7 @@ pub(crate) fn is_majority(voters: &[BTreeSet<NodeId>], predicate: impl Fn(NodeId
 
 /// A hash, identical on all nodes, that spreads leaders evenly.
 pub(crate) fn tie_breaker(group: GroupId, node: NodeId) -> u64 {
-    let mut mixed = group.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ node.0;
-    mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    mixed ^ (mixed >> 31)
+    model::hash::mix(group.0.wrapping_mul(model::hash::GOLDEN_RATIO) ^ node.0)
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use admin_api::browse::{
     BrowseError, BrowseQuery, BrowsedMessage, MessageState, Page, truncated_len,
 };
-use admin_api::request::{Browse, Browsed, NodesExt as _, Request, Unacknowledged};
+use admin_api::request::{Browse, Browsed, NodesExt as _, Request};
 use admin_api::view::message::PeekedMessage;
 use amq_protocol_types::AMQPValue;
 use bytes::Bytes;
@@ -56,24 +56,7 @@ pub(super) async fn browse(node: &Node, query: BrowseQuery) -> Result<Page, Brow
     browsed.map_err(|_| BrowseError::Unreachable(node.router.state().node_name(server)))?.0
 }
 
-/// See [`admin_api::AdminApi::unacknowledged`].
-pub(super) async fn unacknowledged(
-    node: &Node,
-    query: UnacknowledgedQuery,
-) -> Result<UnacknowledgedPage, Refusal> {
-    let unavailable = |error: BrowseError| Refusal::unavailable(error.to_string());
-    let server = find_server(node, query.queue, true).await;
-    let server = server.ok_or_else(|| unavailable(BrowseError::NoLeader))?;
-    let name = node.router.state().node_name(server);
-    let page = node.call(server, Unacknowledged { query }).await.map_err(|_| {
-        Refusal::unavailable(format!(
-            "node '{name}', which stores the queue, is down; start that node"
-        ))
-    })?;
-    page.ok_or_else(|| unavailable(BrowseError::NotServing(name)))
-}
-
-/// Like [`unacknowledged`]. Returns `None` unless this node leads or hosts the queue.
+/// Serves [`admin_api::request::Unacknowledged`]. Returns `None` unless this node leads or hosts the queue.
 pub(super) async fn unacknowledged_local(
     node: &Node,
     query: UnacknowledgedQuery,
@@ -237,7 +220,7 @@ pub(super) fn to_browsed(
             Some(max_bytes) => {
                 let body = &message.body()[..truncated_len(message.body(), max_bytes)];
                 let (exchange, routing_key) = (message.exchange(), message.routing_key());
-                Message::from_parts(exchange, routing_key, message.properties(), body)
+                Message::from_parts(exchange, routing_key, message.encoded_properties(), body)
             }
         },
     })

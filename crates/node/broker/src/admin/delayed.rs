@@ -2,9 +2,8 @@
 
 use admin_api::browse::{BrowseQuery, Page};
 use admin_api::delayed::{DelayedMessage, DelayedPage, DelayedQuery};
-use admin_api::request::{Delayed, NodesExt as _};
-use amqp_codec::delay::DelayRequest;
-use amqp_codec::properties::Properties;
+use message::delay::DelayRequest;
+use message::properties::MessageExt as _;
 use metadata::refusal::Refusal;
 use model::cursor::{Cursor, DelayedPosition};
 use model::id::{QueueId, Seq};
@@ -18,16 +17,7 @@ use crate::node::Node;
 /// A page ends after this many reads, because large messages are read one at a time.
 const MAX_BATCHES: usize = 16;
 
-/// See [`admin_api::AdminApi::delayed_messages`].
-pub(super) async fn list(node: &Node, query: DelayedQuery) -> Result<DelayedPage, Refusal> {
-    let page = match browse::find_server(node, query.queue, true).await {
-        None => None,
-        Some(leader) => node.call(leader, Delayed { query }).await.unwrap_or_default(),
-    };
-    page.ok_or_else(|| unavailable(node, query.queue))
-}
-
-/// Like [`list`]. Returns `None` unless this node leads the queue.
+/// Serves [`admin_api::request::Delayed`]. Returns `None` unless this node leads the queue.
 pub(super) async fn list_local(node: &Node, query: DelayedQuery) -> Option<DelayedPage> {
     let DelayedQuery { queue, mut after, max_messages } = query;
     let record = node.router.state().queue_by_id(queue).cloned()?;
@@ -60,8 +50,7 @@ fn describe(
     body_bytes: u32,
     message: Option<&Message>,
 ) -> DelayedMessage {
-    let properties = message.and_then(|message| Properties::parse(message.properties()).ok());
-    let properties = properties.unwrap_or_default();
+    let properties = message.map(Message::properties).unwrap_or_default();
     let text = |bytes: &[u8]| String::from_utf8_lossy(&bytes[..bytes.len().min(255)]).into_owned();
     DelayedMessage {
         position,

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::browse::{BrowseError, BrowseQuery, Page, truncated_len};
-use admin_api::request::{NodesExt as _, Request};
-use metadata::objects::queue::{Queue, QueueKind};
+use message::group::{group_id, group_key};
+use metadata::objects::queue::Queue;
 use metadata::refusal::Refusal;
 use model::cursor::{Cursor, SeqRange};
 use model::groups::{GroupKey, GroupList, MemberPage};
@@ -13,7 +13,6 @@ use model::id::{QueueId, Seq};
 use model::message::Message;
 use model::scheduling::{GroupBy, GroupId, GroupSelection, GroupState};
 use queue_shard::command::QueueOp;
-use queue_shard::group_key::{group_id, group_key};
 use queue_shard::groups::GroupsRequest;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -24,20 +23,6 @@ use crate::node::Node;
 /// A key is read with its whole message, so large ones could make a listing time out. The keys that
 /// remain after this time are left out.
 const KEYS_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Runs a request on the leader of `queue`. Returns `None` for a type of queue without groups.
-pub(super) async fn call_leader<T>(
-    node: &Node,
-    queue: QueueId,
-    request: impl Request<Response = Option<T>>,
-) -> Result<Option<T>, Refusal> {
-    if node.router.state().queue_by_id(queue).is_some_and(|it| it.kind != QueueKind::Quorum) {
-        return Ok(None);
-    }
-    let leader = browse::find_server(node, queue, true).await;
-    let leader = leader.ok_or_else(|| Refusal::unavailable(BrowseError::NoLeader.to_string()))?;
-    node.call(leader, request).await
-}
 
 /// Serves [`admin_api::request::Groups`].
 pub(super) async fn list_local(
@@ -88,7 +73,7 @@ async fn ask<T>(
 }
 
 fn not_serving(node: &Node) -> Refusal {
-    Refusal::unavailable(BrowseError::NotServing(node.config.node.name.clone()).to_string())
+    BrowseError::NotServing(node.config.node.name.clone()).into()
 }
 
 async fn read_key(node: &Node, queue: &Queue, by: &GroupBy, group: GroupState) -> Option<GroupKey> {

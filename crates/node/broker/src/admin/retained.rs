@@ -50,7 +50,7 @@ impl RetainedReader for LeaderReader {
 
 fn to_reply(page: &Page, cursor: TopicCursor) -> Reply {
     let last = page.messages.last().filter(|_| page.next.is_some());
-    let after = last.map(|last| amqp_codec::mqtt::topic(&last.message));
+    let after = last.map(|last| message::mqtt::topic(&last.message));
     // Each message is a slice of a larger buffer.
     let messages = page.messages.iter().map(|it| it.message.detach()).collect();
     Reply::Retained { messages, next: after.map(|after| TopicCursor { after, ..cursor }) }
@@ -125,7 +125,7 @@ async fn read_page(
                 }
                 break;
             };
-            cursor.after = amqp_codec::mqtt::topic(&entry.message);
+            cursor.after = message::mqtt::topic(&entry.message);
             if mqtt::matches(&cursor.filter, &cursor.after) && entry.ttl != Some(Millis(0)) {
                 bytes += entry.message.encoded_len() as u64;
                 if bytes > max_bytes {

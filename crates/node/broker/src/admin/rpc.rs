@@ -10,7 +10,6 @@ use std::time::Duration;
 use admin_api::body::cluster::DrainReport;
 use admin_api::request::{
     AdminRequest, Answer, MemberStatus, Nodes, NodesExt as _, Report, Request as _, Snapshot,
-    TransferLeadership,
 };
 use admin_api::stats_query::StatsQuery;
 use admin_api::view::raft::{MemberReport, RaftMember, RaftRole};
@@ -103,17 +102,6 @@ pub(super) async fn quorum_status(node: &Node, queue: QueueId) -> Vec<MemberRepo
     let mut reports: Vec<MemberReport> = members.into_iter().map(report).collect();
     reports.sort_by(|a, b| a.node.cmp(&b.node));
     reports
-}
-
-/// Finds the leader of `queue` and asks it to transfer leadership to `to`.
-pub(super) async fn transfer_leadership(
-    node: &Node,
-    queue: QueueId,
-    to: NodeId,
-) -> Result<(), Refusal> {
-    let leader = node.members.find_leader(queue).await;
-    let leader = leader.ok_or_else(|| Refusal::unavailable("the queue has no leader"))?;
-    node.call(leader, TransferLeadership { queue, to }).await
 }
 
 /// Takes a snapshot on every member of `queues`. Returns the first error for each queue on
@@ -256,6 +244,7 @@ async fn serve_report(node: &Node, request: Report) -> Bytes {
 
 /// Runs a request on this node and returns its encoded outcome. The future is boxed, because it is
 /// as large as the largest operation.
+#[expect(clippy::too_many_lines, reason = "an arm for each request")]
 fn handle_request(node: &Node, request: AdminRequest) -> BoxFuture<'_, Bytes> {
     Box::pin(async move {
         match request {

@@ -45,6 +45,7 @@ const MAX_LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// # Errors
 /// Fails if the local metadata replica is corrupt, or the peer listener cannot be bound or is needed
 /// but not configured.
+#[expect(clippy::too_many_lines, reason = "one sequence of dependent steps")]
 pub(super) async fn join(
     opened: &OpenedStorage,
     local: LocalMetadata,

@@ -17,7 +17,7 @@ use gateway::{ClientEndpoint, Gateway};
 use model::id::{ConsumerId, QueueId};
 use model::message::Message;
 use queue_shard::command::{Command, ConsumeRequest};
-use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
+use queue_shard::connection_handle::ConnectionHandle;
 use queue_shard::credit::BaseCredit;
 use queue_shard::event_sink::EventSink;
 use queue_shard::rpc::command::{AckMode, ConsumerSpec};
@@ -94,14 +94,8 @@ impl Fixture {
             tls: None,
             certificate_user: None,
         };
-        let record = node.gateway.connections.add(peer, |id| ConnectionHandle {
-            id,
-            sink: EventSink::new(Mailbox::new()),
-            totals: Arc::clone(&node.totals),
-            in_flight: InFlightBytes::default(),
-            is_shovel: false.into(),
-            is_mqtt: false,
-            is_will: false,
+        let record = node.gateway.connections.add(peer, |id| {
+            ConnectionHandle::new(id, EventSink::new(Mailbox::new()), Arc::clone(&node.totals))
         });
         let origin = Arc::clone(&record.handle);
         let gateway = Gateway::new(Arc::clone(&node.gateway), record);
@@ -154,9 +148,9 @@ impl Client {
     }
 
     pub(super) fn publish(&mut self, queue: &str, persistent: bool, body: &[u8]) {
-        let properties = amqp_codec::properties::Properties {
+        let properties = message::properties::Properties {
             delivery_mode: Some(1 + u8::from(persistent)),
-            ..amqp_codec::properties::Properties::default()
+            ..message::properties::Properties::default()
         };
         let message = Message::from_parts("", queue, &properties.encode(), body);
         let publish =

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use admin_api::AdminApi;
 use admin_api::browse::{BrowsedMessage, MessageState};
 use amq_protocol_types::AMQPValue;
-use amqp_codec::properties::Properties;
 use auth::Principal;
 use client_api::request::{Event, Publish, QueueDeclare};
 use client_api::session::ClientSession;
 use gateway::in_process::{LocalConnection, LocalLogin};
+use message::properties::Properties;
 use model::flow::FlowReason;
 use model::id::Seq;
 use model::message::Message;
@@ -59,7 +59,10 @@ async fn publish_to_queue_stores_the_message_durably_and_unchanged_or_returns_it
     let fixture = fixture.restart().await;
     let stored = fixture.client().await.get("q").await.expect("the message is durable").message;
     let sent = transient_from_alice(3).message;
-    assert_eq!((stored.route(), stored.properties()), (sent.route(), sent.properties()));
+    assert_eq!(
+        (stored.route(), stored.encoded_properties()),
+        (sent.route(), sent.encoded_properties())
+    );
 }
 
 #[tokio::test]

@@ -9,13 +9,13 @@ use std::time::Duration;
 use admin_api::AdminApi;
 use admin_api::shovels::StoredShovel;
 use amq_protocol_types::{AMQPValue, FieldTable};
-use amqp_codec::properties::Properties;
 use client_api::request::{
     Binding, Consume, Delivery, Event, ExchangeDeclare, Flow, Outcome, Publish, PublishOptions,
     QueueDeclare, Request,
 };
 use client_api::session::ClientSession;
 use config::{Config, MemoryLimit};
+use message::properties::Properties;
 use metadata::command::Command;
 use metadata::objects::policy::{ApplyTo, Policy};
 use metadata::store::{KvStore, MemoryStore, StoreError};
@@ -310,7 +310,7 @@ async fn dead_letters_and_due_messages_wait_for_a_marked_target() {
 
     let mut headers = FieldTable::default();
     headers.insert("x-delay".into(), AMQPValue::LongLongInt(1));
-    let headers = amqp_codec::table::encode(&headers);
+    let headers = message::table::encode(&headers);
     let properties = Properties { headers: Some(&headers[4..]), ..Properties::default() };
     for publish in [publish("", "source"), publish_with("later", "", &properties, b"x")] {
         assert_eq!(scenario.offer(publish).await, Ok(true));

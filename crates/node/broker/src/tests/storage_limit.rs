@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use admin_api::AdminApi;
 use amq_protocol_types::{AMQPValue, FieldTable};
-use amqp_codec::properties::Properties;
 use client_api::request::{Consume, Flow, Outcome, Publish, Reply, Request};
 use client_api::session::ClientSession;
+use message::properties::Properties;
 use metadata::command::Command;
 use metadata::objects::limit::VhostLimit;
 use model::message::Message;
@@ -26,7 +26,7 @@ async fn start_with_limit(value: i64) -> Fixture {
 fn publish(header: &str, value: AMQPValue, body: &[u8]) -> Publish {
     let mut table = FieldTable::default();
     table.insert(header.into(), value);
-    let headers = amqp_codec::table::encode(&table);
+    let headers = message::table::encode(&table);
     let properties = Properties {
         delivery_mode: Some(2),
         headers: Some(&headers[4..]),

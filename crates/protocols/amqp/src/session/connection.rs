@@ -3,9 +3,10 @@
 use amq_protocol::protocol::{AMQPClass, connection};
 use amq_protocol::types::AMQPValue;
 use amqp_codec::frame::FrameKind;
-use amqp_codec::{method, table};
+use amqp_codec::method;
 use client_api::request::{Error, MethodFailure, Request, SaslCredentials};
 use client_api::status::SaslMechanism;
+use message::table;
 use model::refusal::code;
 
 use super::malformed::malformed_method;

@@ -16,7 +16,7 @@ impl Session {
         status.protocol = client_api::status::AMQP_PROTOCOL.into();
         status.mechanism = self.client.mechanism.map_or("", SaslMechanism::name);
         status.client_properties =
-            amqp_codec::table::parse(&self.client.properties).unwrap_or_default();
+            message::table::parse(&self.client.properties).unwrap_or_default();
         status.frame_max = self.frame_max_in;
         status.channel_max = self.channel_max;
         status.heartbeat = self.heartbeat.into();

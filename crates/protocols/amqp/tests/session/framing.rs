@@ -329,8 +329,8 @@ fn properties_larger_than_a_frame_are_delivered_unchanged() {
         };
         let mut harness = Harness::open_with(config, &capabilities());
         let consumer = harness.consume("c", true);
-        let table = amqp_codec::table::encode(headers);
-        let properties = amqp_codec::properties::Properties {
+        let table = message::table::encode(headers);
+        let properties = message::properties::Properties {
             headers: Some(&table[4..]),
             delivery_mode: Some(2),
             ..Default::default()

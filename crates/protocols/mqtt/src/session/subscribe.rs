@@ -3,10 +3,10 @@
 use std::num::{NonZeroU16, NonZeroU32};
 
 use amq_protocol_types::{AMQPValue, FieldTable};
-use amqp_codec::table;
 use client_api::mqtt::{SessionExpiry, StoredSubscription};
 use client_api::request::{Binding, Consume, Error, Flow, MethodFailure, QueueDeclare, Request};
 use connection_driver::protocol::CHANNEL;
+use message::table;
 use model::mqtt::SHARE_PREFIX;
 use model::refusal::code;
 use rmqtt_codec::v5::{

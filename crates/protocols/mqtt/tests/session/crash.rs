@@ -82,7 +82,11 @@ fn a_client_that_has_lost_its_state_can_publish_the_same_message_again() {
     let mut publisher = connect(5, PERSISTENT);
     let first = send(&mut publisher, QOS_2, 1, "on");
     let second = send(publisher.crash(), QOS_2, 1, "on");
-    assert_ne!(first.properties(), second.properties(), "the subscriber would skip it");
+    assert_ne!(
+        first.encoded_properties(),
+        second.encoded_properties(),
+        "the subscriber would skip it"
+    );
 }
 
 #[test]
@@ -145,7 +149,11 @@ fn a_tag_suppresses_no_other_content_and_no_refused_message() {
     let mut harness = connect(5, PERSISTENT);
     harness.deliver(QOS_1, 1, &original).write(b"\x50\x03\0\x01\x80").responses();
     receive(&mut harness, 2, &original);
-    receive(&mut harness, 3, &Message::from_parts("amq.topic", "a", original.properties(), b"y"));
+    receive(
+        &mut harness,
+        3,
+        &Message::from_parts("amq.topic", "a", original.encoded_properties(), b"y"),
+    );
 }
 
 #[test]

@@ -273,7 +273,7 @@ impl Harness {
             }
             Request::CheckDelivery { .. } => return Reply::Checked(self.checked),
             Request::ReadRetained { cursor, .. } => {
-                let topic = amqp_codec::mqtt::topic;
+                let topic = message::mqtt::topic;
                 let found = self.retained.iter().filter(|message| {
                     topic(message) > cursor.after && matches(&cursor.filter, &topic(message))
                 });

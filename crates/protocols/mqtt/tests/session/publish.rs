@@ -1,8 +1,8 @@
 //! Messages from the client, and their stored form.
 
-use amqp_codec::properties::Properties;
-use amqp_codec::table::{self, Value};
 use client_api::request::Event;
+use message::properties::Properties;
+use message::table::{self, Value};
 use model::message::Message;
 use mqtt::Config;
 
@@ -18,7 +18,7 @@ fn user_properties(pairs: &[(&str, &str)]) -> Vec<u8> {
 }
 
 fn header_names(message: &Message) -> String {
-    let headers = Properties::find_headers(message.properties()).unwrap_or_default();
+    let headers = Properties::find_headers(message.encoded_properties()).unwrap_or_default();
     let names = table::entries(headers).map(|(name, _)| str::from_utf8(name).unwrap());
     names.collect::<Vec<_>>().join(" ")
 }

@@ -1,8 +1,8 @@
 //! The frame format, and the start and the end of a connection.
 
-use amqp_codec::properties::{MessageHeaders as _, Properties};
-use amqp_codec::table::{self, Value};
 use client_api::request::Event;
+use message::properties::{MessageExt as _, Properties};
+use message::table::{self, Value};
 use model::message::Message;
 
 use crate::harness::Harness;

@@ -1,7 +1,7 @@
 //! `SEND`, receipts and transactions.
 
-use amqp_codec::properties::Properties;
 use client_api::request::Event;
+use message::properties::MessageExt as _;
 use model::flow::FlowReason;
 use model::message::Message;
 
@@ -110,7 +110,7 @@ fn a_temporary_reply_queue_is_created_once() {
     );
     assert_eq!(harness.responses(), "", "no receipt precedes its confirm");
     let request = harness.published[1].clone();
-    assert_eq!(Properties::parse(request.properties()).unwrap().reply_to, Some(&b"amq.gen"[..]));
+    assert_eq!(request.properties().reply_to, Some(&b"amq.gen"[..]));
     assert!(harness.deliver(1, 1, &request).output().contains("|subscription:/temp-queue/t|"));
 
     let mut harness = Harness::connect("1.2");

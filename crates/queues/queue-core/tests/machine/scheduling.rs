@@ -183,7 +183,7 @@ impl Judge {
         }
         self.step += 1;
         self.prepare(command);
-        let was_due = self.is_tick_due();
+        let (was_due, old_rules) = (self.is_tick_due(), self.rules());
         let now = Timestamp(self.now);
         let [(reply, effects), on_follower] = [&mut self.leader, &mut self.follower].map(|queue| {
             let mut effects = Vec::new();
@@ -214,7 +214,7 @@ impl Judge {
             let is_quiet = !was_due && assigned.is_empty() && effects.is_empty();
             self.check_group_length(&before, published[&new.seq].key, reply, is_quiet);
         }
-        self.check_table(&before, command);
+        self.check_table(&before, old_rules, command);
         self.check_oldest_end();
         self.check_idleness();
         self.check_choice();
@@ -380,16 +380,12 @@ impl Judge {
     }
 
     /// Messages enter the group table in order, and for as long as it has room.
-    fn check_table(&self, before: &Scan, command: &Command) {
+    fn check_table(&self, before: &Scan, old_rules: GroupRules, command: &Command) {
         let max = u64::from(self.rules().max_groups);
         let moved = u64::from(matches!(command, Command::Acquire { .. }));
         // Before a change of settings takes effect, messages are admitted under the old ones.
-        if !matches!(command, Command::Configure(_)) {
-            assert!(
-                self.scan.table_len <= max.max(before.table_len) + moved,
-                "the table overflows"
-            );
-        }
+        let bound = max.max(old_rules.max_groups.into()).max(before.table_len) + moved;
+        assert!(self.scan.table_len <= bound, "the table overflows");
         let groups = || self.scan.keys.iter().filter_map(|(key, it)| Some(((*key)?, it)));
         let newest_admitted = groups().filter_map(|(_, it)| it.ready[..it.admitted].last()).max();
         let next = groups().filter_map(|(id, it)| Some((it.ready.get(it.admitted)?, id))).min();

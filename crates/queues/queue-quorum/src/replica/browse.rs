@@ -57,7 +57,7 @@ impl Replica {
             return request.reply(batch, []);
         }
         let (mut reads, body_index) =
-            (ReadBatch::new(leader.target_entry_bytes), self.body_index.lock());
+            (ReadBatch::new(leader.proposals.target_entry_bytes()), self.body_index.lock());
         let fitting = batch.entries.iter().take_while(|entry| {
             entry.message.is_some()
                 || reads.add(&body_index, entry.seq, entry.meta.size(), MAX_READ_BYTES)

@@ -61,7 +61,7 @@ impl Replica {
     }
 
     pub(super) fn is_live(&self, seq: Seq) -> bool {
-        let is_deferred = |leader: &LeaderState| leader.deferred_releases.contains(&seq);
+        let is_deferred = |leader: &LeaderState| leader.deliveries.keeps(seq);
         self.machine.is_live(seq) || self.leader.as_ref().is_some_and(is_deferred)
     }
 

@@ -59,7 +59,7 @@ impl Replica {
         let is_idle = self.discard_reader.strong_count() == 0;
         let Some(leader) = self.leader.as_ref().filter(|_| is_idle) else { return };
         let (mut reads, body_index) =
-            (ReadBatch::new(leader.target_entry_bytes), self.body_index.lock());
+            (ReadBatch::new(leader.proposals.target_entry_bytes()), self.body_index.lock());
         _ = unread.messages().all(|(seq, size)| reads.add(&body_index, seq, size, MAX_READ_BYTES));
         drop(body_index);
         // Otherwise one read after another could postpone this for ever.

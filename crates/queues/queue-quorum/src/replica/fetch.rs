@@ -33,11 +33,13 @@ use queue_shard::spec::QueueSpec;
 use raft::api::UnreadableRecord;
 use tokio::sync::oneshot;
 
+use super::deliveries::Outgoing;
 use super::read::{MAX_READ_BYTES, ReadBatch, ReadResult, record_failure};
-use super::{CachedBody, MAX_READ_MESSAGES, Outgoing, Replica};
+use super::{MAX_READ_MESSAGES, Replica};
 use crate::body_fetch::{FetchedBody, build_response};
 use crate::body_index::{decode_body_key, encode_body_key};
 use crate::replica_host::ReplicaHost;
+use queue_shard::body_cache::CachedBody;
 
 /// Delay before the next request when no replica is reachable or a response brought no progress.
 const FETCH_RETRY_DELAY_MS: u64 = 1_000;
@@ -77,6 +79,8 @@ impl FetchWaiter {
 /// The leader's outstanding body fetches.
 #[derive(Debug, Default)]
 pub(super) struct FetchState {
+    /// Unreadable messages whose removal may not be committed yet.
+    discarded: BTreeSet<Seq>,
     /// For each body, the nodes that have reported it missing.
     bodies: BTreeMap<Seq, BTreeSet<NodeId>>,
     /// The subset of `bodies` that deliveries or dead letters need.
@@ -252,9 +256,7 @@ impl Replica {
         }
         // Stop fetching messages that were released in the meantime.
         let (machine, fetch) = (&self.machine, &mut self.fetch);
-        fetch
-            .bodies
-            .retain(|seq, _| machine.is_live(*seq) || leader.deferred_releases.contains(seq));
+        fetch.bodies.retain(|seq, _| machine.is_live(*seq) || leader.deliveries.keeps(*seq));
         let local = host.local_boot().node;
         let members = spec.placement.members().iter().map(|member| member.node);
         let others: BTreeSet<NodeId> = members.filter(|node| *node != local).collect();
@@ -400,25 +402,26 @@ impl Replica {
     fn discard_unreadable(&mut self, cx: &ShardContext, spec: &QueueSpec, lost: &BTreeSet<Seq>) {
         let Some(leader) = &mut self.leader else { return };
         let (mut ranges, mut gets) = (Vec::new(), Vec::new());
-        leader.outgoing.retain(|outgoing| match outgoing.seq() {
-            Some(seq) if lost.contains(&seq) => {
-                if let Outgoing::Deliver { consumer, .. } = outgoing {
-                    ranges.push(SeqRange { holder: Some(*consumer), first: seq, last: seq });
-                } else if let Outgoing::GetDelivery(get) = outgoing {
-                    ranges.push(SeqRange { holder: None, first: seq, last: seq });
+        let (events, released) = leader.deliveries.remove_lost(lost);
+        for event in events {
+            match event {
+                Outgoing::Deliver { consumer, seq, .. } => {
+                    ranges.push(SeqRange::single(Some(consumer), seq));
+                }
+                Outgoing::GetDelivery(get) => {
+                    ranges.push(SeqRange::single(None, get.seq));
                     gets.push((get.sender, get.number));
                 }
-                false
+                Outgoing::Attaching(..) | Outgoing::Attached(..) => {}
             }
-            _ => true,
-        });
+        }
         let dead_letters = leader.forwarder.drop_unreadable(lost);
         if ranges.is_empty() && dead_letters == 0 {
             return; // Only read-ahead failed; it is retried on demand.
         }
         // An attach repeats the deliveries that are not settled, so a message can fail twice.
-        leader.discarded.retain(|seq| self.machine.is_live(*seq) || lost.contains(seq));
-        let is_new = |range: &&SeqRange| leader.discarded.insert(range.first);
+        self.fetch.discarded.retain(|seq| self.machine.is_live(*seq) || lost.contains(seq));
+        let is_new = |range: &&SeqRange| self.fetch.discarded.insert(range.first);
         let count = dead_letters + ranges.iter().filter(is_new).count();
         if count > 0 {
             tracing::error!(
@@ -431,10 +434,8 @@ impl Replica {
             ranges.iter().filter_map(|range| Some((range.holder?, range.first))).collect();
         if !ranges.is_empty() {
             let outcome = Settlement::Client(client_api::request::Outcome::Accept);
-            leader.internal_commands.push(QueueCommand::Settle { ranges, outcome });
+            leader.proposals.push_internal(QueueCommand::Settle { ranges, outcome });
         }
-        let released: Vec<Seq> =
-            lost.iter().copied().filter(|seq| leader.deferred_releases.remove(seq)).collect();
         for seq in released {
             self.release(seq, seq);
         }

@@ -1,6 +1,6 @@
 //! Connects the leader to the [`Forwarder`] of its dead letters or due messages.
 //!
-//! These are replicated state. [`QueueCommand::Forwarded`] removes them once they are forwarded, and
+//! These are replicated state. The command `Forwarded` removes them once they are forwarded, and
 //! records the targets that have confirmed the others, so a new leader continues where the last one
 //! stopped.
 
@@ -8,10 +8,9 @@ use model::id::Seq;
 use queue_shard::context::ShardContext;
 use queue_shard::discards::DiscardReason;
 use queue_shard::forwarder::{Cause, ForwardResult, Forwarder, SourceQueue};
-use queue_shard::rpc::command::QueueCommand;
 use queue_shard::spec::QueueSpec;
 
-use super::{LeaderState, Replica};
+use super::Replica;
 use crate::replica_host::ReplicaHost;
 
 impl Replica {
@@ -71,15 +70,5 @@ impl Replica {
             forwarder.abandon(cx, source, DiscardReason::QueueDeleted);
         }
         cx.discard(spec, DiscardReason::QueueDeleted, self.machine.store().message_count());
-    }
-}
-
-impl LeaderState {
-    /// Adds the forwarder's progress to the next log entry.
-    pub(super) fn record_forwarded(&mut self) {
-        let progress = self.forwarder.take_progress();
-        if progress.len() > 0 {
-            self.internal_commands.push(QueueCommand::Forwarded(progress));
-        }
     }
 }

@@ -1,12 +1,20 @@
 mod time_budget;
 
+use bytes::BytesMut;
 use client_api::request::Flow;
 use model::id::ConnectionId;
+use model::message::Message;
 use model::time::Millis;
+use queue_core::effect::Effect;
 use queue_core::settings::{Semantics, Settings};
+use queue_shard::command::Settlement;
+use queue_shard::rpc::command::LEADER_SENDER;
+use queue_shard::rpc::command::PublishedMessage;
+use queue_shard::rpc::command::SeqRange;
 use queue_shard::rpc::command::{AckMode, Admission, ConsumerSpec};
 use queue_shard::rpc::version::LATEST;
 use queue_shard::spec::Placement;
+use std::collections::BTreeSet;
 
 use super::*;
 
@@ -122,7 +130,7 @@ fn new_leader_restarts_queue_expiry() {
     let mut expired = |term: u64, now: u64| {
         let mut replica = Replica::new(KeyspaceId(1), Arc::default());
         replica.become_leader(term, &spec);
-        replica.tick();
+        replica.leader.as_mut().unwrap().proposals.tick();
         let entry = replica.next_proposal(Timestamp(now)).expect("a command is pending");
         let mut outputs = Vec::new();
         machine.apply(entry, &mut outputs).expect("valid entry");
@@ -144,7 +152,7 @@ fn settings_that_are_reverted_before_they_commit_are_restored() {
         let mut replica = Replica::new(KeyspaceId(1), Arc::default());
         replica.leader = Some(leader_state());
         replica.configure(&spec);
-        replica.tick();
+        replica.leader.as_mut().unwrap().proposals.tick();
         let entry = replica.next_proposal(Timestamp(1)).expect("the settings are proposed");
         replica.machine.apply(entry, &mut Vec::new()).expect("valid entry");
         replica.leader = Some(leader_state());
@@ -242,7 +250,7 @@ fn leader_proposes_cluster_version_once() {
     assert_eq!(entry[0], 1, "the new version is not effective yet");
     replica.machine.apply(entry, &mut Vec::new()).expect("valid entry");
     assert_eq!(replica.machine.version(), 2);
-    replica.leader.as_mut().expect("the replica is leader").in_flight.clear();
+    replica.leader.as_mut().expect("the replica is leader").proposals.on_committed();
     replica.follow_cluster_version(|| 2);
     assert_eq!(replica.next_proposal(Timestamp(1)), None);
     replica.follow_cluster_version(|| 3);
@@ -302,7 +310,7 @@ fn new_leader_proposes_the_settings_of_its_node() {
     let apply = |replica: &mut Replica| {
         if let Some(entry) = replica.next_proposal(Timestamp(1)) {
             replica.machine.apply(entry, &mut Vec::new()).expect("valid entry");
-            replica.leader.as_mut().expect("only a leader proposes").in_flight.clear();
+            replica.leader.as_mut().expect("only a leader proposes").proposals.on_committed();
         }
         replica.machine.queue().unwrap().settings().max_length
     };
@@ -349,18 +357,8 @@ fn empty_batch_skips_lost_commands() {
 }
 
 fn leader_state() -> LeaderState {
-    let target_entry_bytes = command::TARGET_ENTRY_BYTES;
-    LeaderState { term: 1, target_entry_bytes, ..LeaderState::default() }
-}
-
-#[test]
-fn large_message_gets_an_entry_of_its_own() {
-    let mut leader = LeaderState { target_entry_bytes: 10, ..leader_state() };
-    leader.pending_batches = [4, 4, 4, 4, 99, 4].map(|size| Bytes::from(vec![0; size])).into();
-    for expected in [(3, 12), (1, 4), (1, 99), (1, 4)] {
-        assert_eq!(leader.batches_for_entry(), expected);
-        leader.pending_batches.drain(..expected.0);
-    }
+    let proposals = Proposals::new(command::TARGET_ENTRY_BYTES, Millis(20));
+    LeaderState { term: 1, proposals, ..LeaderState::default() }
 }
 
 /// A leader that applies its proposals at once and lets acknowledgements wait for 20 ms.
@@ -372,7 +370,7 @@ struct DeferringLeader {
 impl DeferringLeader {
     /// Consumer 1, with a prefetch of 1, holds the first of `count` messages.
     fn with_messages(count: usize) -> Self {
-        let mut replica = Replica::new(KeyspaceId(1), Arc::default()).with_ack_delay(Millis(20));
+        let mut replica = Replica::new(KeyspaceId(1), Arc::default());
         replica.leader = Some(leader_state());
         let mut leader = Self { replica, next_number: 1 };
         leader.submit(&consume(LOST_BOOT, 1));
@@ -420,7 +418,7 @@ impl DeferringLeader {
     fn commit(&mut self, now: u64) -> bool {
         let Some(entry) = self.replica.next_proposal(Timestamp(now)) else { return false };
         self.replica.machine.apply(entry, &mut Vec::new()).expect("valid entry");
-        self.replica.leader.as_mut().expect("is the leader").in_flight.pop_front();
+        self.replica.leader.as_mut().expect("is the leader").proposals.on_committed();
         true
     }
 }
@@ -501,7 +499,7 @@ fn query_needs_no_entry_unless_it_has_an_effect_or_a_timer_is_due() {
         replica.become_leader(1, &spec);
         if let Some(entry) = replica.next_proposal(Timestamp(1)) {
             replica.machine.apply(entry, &mut Vec::new()).expect("valid entry");
-            replica.leader.as_mut().unwrap().in_flight.clear();
+            replica.leader.as_mut().unwrap().proposals.on_committed();
         }
         let reply = replica.query(Timestamp(now), &spec, LOST_BOOT, query).unwrap_or(Reply::Lost);
         (reply, replica.next_proposal(Timestamp(now)).is_some())

@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use amqp_codec::properties::MessageHeaders;
-use amqp_codec::table;
+use message::properties::MessageExt as _;
+use message::table;
 use model::id::Seq;
 use model::settings::{Deduplication, DeduplicationWindow};
 use model::time::{Millis, Timestamp};

@@ -10,8 +10,8 @@
 
 use std::ops::RangeInclusive;
 
-use amqp_codec::delay::DelayRequest;
-use amqp_codec::properties::Properties;
+use message::delay::DelayRequest;
+use message::properties::MessageExt as _;
 use model::cursor::Cursor;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::packed::{PackedMap, Row};
@@ -91,8 +91,7 @@ enum Request {
 
 impl Request {
     fn new(now: Timestamp, seq: Seq, publish: &PublishedMessage) -> Self {
-        let properties = publish.message.properties();
-        let (delay, id) = match Properties::find_headers(properties).and_then(DelayRequest::parse) {
+        let (delay, id) = match publish.message.headers().and_then(DelayRequest::parse) {
             Some(DelayRequest::Cancel { id }) => return Self::Cancel(MessageKey::new(&id)),
             Some(DelayRequest::Schedule { delay, id }) => (delay, id),
             None => (Millis(0), None),
@@ -107,7 +106,7 @@ impl Request {
             seq,
             due_at: now + delay,
             bytes: u32::try_from(publish.message.body().len()).unwrap_or(u32::MAX),
-            properties: SizeClass::from_len(properties.len()),
+            properties: SizeClass::from_len(publish.message.encoded_properties().len()),
         };
         if publish.restored.is_some_and(|state| state.dead_letter_reason.is_some()) {
             return Self::RestoreDue(message);

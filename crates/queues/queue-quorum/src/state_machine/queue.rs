@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use amqp_codec::set_aside::Label;
 use client_api::request::Outcome;
+use message::group::{group_id, group_key};
+use message::set_aside::Label;
 use model::cursor::Cursor;
 use model::groups::ParkedAction;
 use model::id::{ConnectionId, ConsumerId, QueueId, Seq};
@@ -20,7 +21,6 @@ use queue_shard::command::{
     ConsumeResult, DeleteConditions, DeleteResult, MoveCommand, MoveStep, Settlement,
 };
 use queue_shard::forwarder::{Backlog, Cause};
-use queue_shard::group_key::{group_id, group_key};
 use queue_shard::rpc::command::{
     AckMode, ConsumerSpec, LEADER_SENDER, PublishedMessage, QueueCommand, SeqRange,
 };
@@ -43,7 +43,7 @@ pub(crate) fn new_message(queue: &Queue, seq: Seq, publish: &PublishedMessage) -
     NewMessage {
         seq,
         bytes: u32::try_from(publish.message.body().len()).unwrap_or(u32::MAX),
-        properties_bytes: publish.message.properties().len(),
+        properties_bytes: publish.message.encoded_properties().len(),
         priority: eviction_priority.or(publish.priority),
         ttl: publish.ttl,
         group: key.as_deref().filter(|_| eviction_priority.is_none()).map(group_id),

@@ -42,9 +42,9 @@ impl Entry {
     fn new(now: Timestamp, publish: &PublishedMessage) -> Self {
         let message = &publish.message;
         Self {
-            topic: amqp_codec::mqtt::topic(message).into(),
+            topic: message::mqtt::topic(message).into(),
             bytes: u32::try_from(message.body().len()).unwrap_or(u32::MAX),
-            properties: SizeClass::from_len(message.properties().len()),
+            properties: SizeClass::from_len(message.encoded_properties().len()),
             expires_at: publish.ttl.map(|ttl| now + ttl),
         }
     }

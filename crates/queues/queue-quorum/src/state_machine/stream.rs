@@ -5,8 +5,8 @@
 
 use std::ops::RangeInclusive;
 
-use amqp_codec::properties::MessageHeaders;
-use amqp_codec::table;
+use message::properties::MessageExt as _;
+use message::table;
 use model::cursor::Cursor;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::settings::Retention;

@@ -2,10 +2,19 @@
 
 use bytes::BytesMut;
 use client_api::request::{Flow, Outcome};
+use model::DecodeError;
+use model::id::ConnectionId;
+use model::id::NodeId;
 use model::message::Message;
 use model::time::Millis;
+use queue_core::command::Detach;
+use queue_shard::command::DeleteConditions;
+use queue_shard::command::DeleteResult;
 use queue_shard::command::{IfEmpty, MoveCommand, MoveStep, Settlement};
+use queue_shard::rpc::command::PublishedMessage;
+use queue_shard::rpc::command::SeqRange;
 use queue_shard::rpc::command::{AckMode, Admission};
+use queue_shard::rpc::response::Reply;
 use queue_shard::rpc::version::{INITIAL, LATEST};
 
 use super::*;

@@ -1,8 +1,8 @@
 //! Prepares dead letters for a move or a replay.
 
 use amq_protocol_types::AMQPValue;
-use amqp_codec::properties::{MessageHeaders, Properties};
-use amqp_codec::table::{self, Value};
+use message::properties::{MessageExt as _, Properties};
+use message::table::{self, Value};
 use model::message::Message;
 
 use super::{MOVED_FIELD, counts_towards_cycle, death_entries, put_field};
@@ -41,9 +41,9 @@ pub fn moved_copy(message: &Message, origin: Option<Origin<'_>>) -> Message {
         None => (message.exchange(), message.routing_key()),
     };
     if !message.is_dead_lettered() {
-        return Message::from_parts(exchange, key, message.properties(), message.body());
+        return Message::from_parts(exchange, key, message.encoded_properties(), message.body());
     }
-    let properties = Properties::parse(message.properties()).unwrap_or_default();
+    let properties = message.properties();
     let old_headers = properties.headers.unwrap_or_default();
     let counted =
         death_entries(old_headers).take_while(|entry| counts_towards_cycle(entry)).count();

@@ -69,7 +69,7 @@ fn first_death_records_all_fields() {
     assert_eq!(strings(deaths[0].inner().get("routing-keys")), ["key"]);
     assert_eq!(string(&headers, "x-first-death-queue"), b"q");
     assert_eq!(string(&headers, "x-last-death-reason"), b"expired");
-    let properties = Properties::parse(dead.properties()).unwrap();
+    let properties = dead.properties();
     assert_eq!(properties.expiration, None);
     assert_eq!(properties.delivery_mode, Some(2));
     assert_eq!((dead.exchange(), dead.routing_key(), dead.body()), ("dlx", "key", &b"body"[..]));
@@ -96,7 +96,7 @@ fn client_supplied_x_death_is_ignored() {
     let dead =
         build_dead_letter(&message(vec![], None), "x", death("a", DeadLetterReason::Rejected))
             .message;
-    let republished = Message::from_parts("x", "k", dead.properties(), b"again");
+    let republished = Message::from_parts("x", "k", dead.encoded_properties(), b"again");
     let again =
         build_dead_letter(&republished, "x", death("a", DeadLetterReason::Rejected)).message;
     let headers = headers(&again);
@@ -170,10 +170,10 @@ fn replay_restores_the_route_of_the_last_death_but_not_the_expiration() {
     let copy = replay::moved_copy(&dead, origin);
     assert_eq!((copy.exchange(), copy.routing_key(), copy.body()), ("source", "key", &b"body"[..]));
     assert_eq!(headers(&copy), headers(&dead));
-    assert_eq!(Properties::parse(copy.properties()).unwrap().expiration, None);
+    assert_eq!(copy.properties().expiration, None);
     assert!(copy.is_dead_lettered());
 
-    let republished = Message::from_parts("dlx", "dl", dead.properties(), b"forged");
+    let republished = Message::from_parts("dlx", "dl", dead.encoded_properties(), b"forged");
     assert_eq!(replay::origin(&republished), None);
     assert!(!replay::moved_copy(&republished, None).is_dead_lettered());
 }
@@ -240,5 +240,5 @@ fn due_message_no_longer_addresses_a_delayed_exchange() {
     let fields = vec![(DELAY_HEADER, AMQPValue::LongInt(5)), (ID_HEADER, long_string("a"))];
     let due = build_due_message(&message(fields, Some("50"))).message;
     let expected = message(vec![(DELAY_HEADER, AMQPValue::LongInt(-5))], Some("50"));
-    assert_eq!(due.properties(), expected.properties());
+    assert_eq!(due.encoded_properties(), expected.encoded_properties());
 }

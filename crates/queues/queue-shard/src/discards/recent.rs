@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
-use amqp_codec::properties::Properties;
+use message::properties::{MessageExt as _, Properties};
 use model::discards::{DiscardReason, DiscardSeries, DiscardedMessage, Publisher};
 use model::message::Message;
 use model::time::{Millis, Timestamp};
@@ -172,10 +172,10 @@ fn without_body(message: &Message) -> Message {
     let with = |properties: &[u8]| {
         Message::from_parts(message.exchange(), message.routing_key(), properties, b"")
     };
-    if message.properties().len() <= MAX_PROPERTIES_BYTES {
-        return cc_bcc::strip_bcc(with(message.properties()));
+    if message.encoded_properties().len() <= MAX_PROPERTIES_BYTES {
+        return cc_bcc::strip_bcc(with(message.encoded_properties()));
     }
-    let all = Properties::parse(message.properties()).unwrap_or_default();
+    let all = message.properties();
     let Properties { message_id, correlation_id, user_id, app_id, .. } = all;
     with(
         &Properties { message_id, correlation_id, user_id, app_id, ..Properties::default() }
@@ -259,6 +259,6 @@ mod tests {
         };
         let kept = without_body(&Message::from_parts("", "q", &properties.encode(), b""));
         let expected = Properties { message_id: Some(b"42"), ..Properties::default() };
-        assert_eq!(kept.properties(), &expected.encode()[..]);
+        assert_eq!(kept.encoded_properties(), &expected.encode()[..]);
     }
 }

@@ -2,8 +2,8 @@
 
 use std::sync::{Arc, Weak};
 
-use amqp_codec::delay::DelayRequest;
-use amqp_codec::properties::MessageHeaders as _;
+use message::delay::DelayRequest;
+use message::properties::MessageExt as _;
 use metadata::effective::QueueSettings;
 use metadata::objects::Name;
 use metadata::routes::VhostRoutes;

@@ -1,7 +1,7 @@
 //! Sends the letters that have nowhere else to go to the [store](model::set_aside) of their virtual
 //! host.
 
-use amqp_codec::set_aside::Label;
+use message::set_aside::Label;
 use model::message::Message;
 use model::set_aside::{EXCLUSIVE_OWNER, Reason};
 use model::settings::{DeadLetterFallback, Safeguards};

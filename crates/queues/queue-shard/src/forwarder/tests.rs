@@ -2,7 +2,7 @@ mod context;
 mod set_aside;
 
 use amq_protocol_types::FieldTable;
-use amqp_codec::properties::Properties;
+use message::properties::Properties;
 use metadata::command::{Command as MetadataCommand, DeclareQueue};
 use metadata::objects::binding::{Binding, Destination};
 use model::id::NodeId;

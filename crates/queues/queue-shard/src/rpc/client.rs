@@ -36,7 +36,7 @@
 pub(super) mod failover;
 mod outage;
 mod query;
-mod retry;
+pub mod retry;
 pub mod waiter;
 mod window;
 
@@ -48,13 +48,12 @@ use client_api::request::{ChannelId, CreditRequest, Delivery, Error, Event, Outc
 use model::cancel::CancelReason;
 use model::flow::FlowReason::{QueueDeleted, QueueFull, QueueUnavailable};
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
-use model::mqtt::is_subscription_queue;
 use model::sequencing::{NodeBoot, ResendBuffer};
 use model::time::{Millis, Timestamp};
 use model::version;
 use serde::{Deserialize, Serialize};
 
-use self::waiter::Destination;
+use self::waiter::{Destination, Patience};
 use crate::command::{ConfirmTarget, ConsumeResult, Settlement};
 use crate::confirms::PendingConfirms;
 use crate::connection_handle::ConnectionHandle;
@@ -69,7 +68,7 @@ use crate::rpc::command::{self, AckMode, ConsumerSpec, QueueCommand, SeqRange};
 use crate::rpc::local_consumer::LocalConsumer;
 use crate::rpc::reply_to::ReplyTo;
 use crate::rpc::response::{QueueEvent, QueueResponse, Reply};
-use crate::spec::QueueSpec;
+use crate::spec::{QueueRole, QueueSpec};
 
 const MAX_BATCH_COMMANDS: usize = 4096;
 
@@ -134,7 +133,7 @@ impl PendingCommand {
     }
 
     fn outwaits(&self, queue: &Destination) -> bool {
-        matches!(&self.waiter, Waiter::Publisher(publish) if publish.outwaits(queue))
+        matches!(&self.waiter, Waiter::Publisher(publish) if publish.patience(queue) == Patience::Unlimited)
     }
 }
 
@@ -219,7 +218,7 @@ impl QueueClient {
                 is_temporary: !spec.durable,
                 doubt_until: None,
                 cluster_version: version::INITIAL,
-                is_stored_session: spec.durable && is_subscription_queue(&spec.name),
+                keeps_consumers: spec.durable && QueueRole::of(&spec.name) != QueueRole::Ordinary,
                 is_private: Origin::from(spec).is_private,
             },
             local_boot,
@@ -261,9 +260,10 @@ impl QueueClient {
         self.deactivate_consumer(outboxes, consumer);
     }
 
-    /// Whether the queue is a durable one for MQTT subscriptions.
-    pub(super) fn is_stored_session(&self) -> bool {
-        self.destination.is_stored_session
+    /// Whether consumers outlast an outage, because the broker has subscribed them for clients that
+    /// could not subscribe again.
+    pub(super) fn keeps_consumers(&self) -> bool {
+        self.destination.keeps_consumers
     }
 
     pub(super) fn has_consumers(&self) -> bool {
@@ -898,7 +898,7 @@ impl QueueClient {
     }
 
     /// Fails publishes that have been pending since before `cutoff`, and returns their number. They
-    /// may or may not have reached the queue. Those of a connected MQTT client keep waiting.
+    /// may or may not have reached the queue. Those with [`Patience::Unlimited`] keep waiting.
     pub(crate) fn expire_publishes(&mut self, cutoff: Timestamp) -> u64 {
         let mut refused = 0;
         self.expired_until = cutoff;

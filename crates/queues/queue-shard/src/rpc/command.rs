@@ -544,7 +544,7 @@ mod field_table {
     use std::sync::Arc;
 
     use amq_protocol_types::FieldTable;
-    use amqp_codec::table;
+    use message::table;
     use serde::de::Error as _;
     use serde::{Deserialize, Deserializer, Serializer};
 

@@ -178,7 +178,7 @@ impl QueueProxy {
         self.cut_off_since = is_cut_off.then(|| self.cut_off_since.unwrap_or(cx.now));
         let timeout = timeout.min(MAX_CUT_OFF_TIME);
         let mut extension = Millis(0);
-        if is_cut_off && self.client.is_stored_session() {
+        if is_cut_off && self.client.keeps_consumers() {
             extension = self.spec.settings.queue().and_then(|it| it.expires).unwrap_or(extension);
             if cx.cluster.has_current_metadata() {
                 self.current_at = cx.now;

@@ -114,9 +114,9 @@ impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
             connection.in_flight.mark_stalled(outage);
         }
         let is_forwarded = enqueue.is_forwarded();
-        let is_shovel = publisher.connection.is_some_and(|client| client.is_shovel());
+        let is_moved = publisher.connection.is_some_and(|it| it.policy().moves_messages);
         let admission = match enqueue.admission {
-            Admission::Normal if is_forwarded || is_shovel => Admission::Moved,
+            Admission::Normal if is_forwarded || is_moved => Admission::Moved,
             Admission::MovedIfRoom if cx.cluster.cluster_version() < V2 => Admission::Moved,
             admission => admission,
         };

@@ -1,5 +1,7 @@
-use amqp_codec::table::Value;
+use message::table::Value;
 use model::refusal::RefusalKind;
+
+use message::filter::MessageFilter;
 
 use super::*;
 
@@ -10,7 +12,7 @@ fn spec(id: usize, user: &str) -> TapSpec {
         is_administrator: user == "admin",
         vhost: "/".to_owned(),
         source: TapSource::Exchange("x".to_owned()),
-        filter: TapFilter::default(),
+        filter: MessageFilter::default(),
     }
 }
 
@@ -103,39 +105,4 @@ async fn other_users_cannot_use_up_the_taps_of_administrators() {
     }
     assert_eq!(taps.poll(&spec(0, "late")).unwrap_err().kind, RefusalKind::LimitReached);
     assert_eq!(create("admin"), MAX_TAPS);
-}
-
-#[test]
-fn filters_match_headers_and_bodies_but_not_bcc() {
-    let message = message("a.b", &[("tenant", "acme"), ("BCC", "hidden")], b"order 4711");
-    let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-    for (key, header, value, body, expected) in [
-        ("", "", "", "", true),
-        ("a.*", "tenant", "cm", "4711", true),
-        ("", "tenant", "", "", true),
-        ("b.*", "", "", "", false),
-        ("", "tenant", "other", "", false),
-        ("", "absent", "", "", false),
-        ("", "BCC", "", "", false),
-        ("", "", "", "4712", false),
-    ] {
-        let filter = TapFilter {
-            routing_key: text(key),
-            header: text(header),
-            header_value: text(value),
-            body: text(body),
-        };
-        assert_eq!(matches_filter(&filter, &message), expected, "{filter:?}");
-    }
-}
-
-#[test]
-fn patterns_match_like_topic_bindings() {
-    let matching = [("#", ""), ("", ""), ("a.#", "a"), ("#.b.c", "b.b.c"), ("#.*.#.c", "a.c.c")];
-    for (pattern, key) in matching {
-        assert!(matches_topic(pattern, key), "{pattern} {key}");
-    }
-    for (pattern, key) in [("*", ""), ("", "a"), ("a.*", "a.b.c"), ("#.b", "b.c"), ("a", "ab")] {
-        assert!(!matches_topic(pattern, key), "{pattern} {key}");
-    }
 }

@@ -1,7 +1,7 @@
 //! Messages that reach an MQTT session without matching its filters, or that it cannot send.
 
-use amqp_codec::properties::Properties;
 use client_api::request::Error;
+use message::properties::MessageExt as _;
 use metadata::access::{Access, Right};
 use model::discards::DiscardReason;
 use model::id::QueueId;
@@ -23,7 +23,7 @@ impl Gateway {
         let (name, key) = (&self.cx.config.mqtt_exchange, message.routing_key());
         if let Some(exchange) = session.routes.exchange(name).filter(|_| message.exchange() == name)
         {
-            let properties = Properties::parse(message.properties()).unwrap_or_default();
+            let properties = message.properties();
             let copies = Self::extra_routing_keys(&properties).unwrap_or_default();
             let keys: Vec<&str> = copies.iter().map(String::as_str).chain([key]).collect();
             let content = MessageContent::new(&properties);
@@ -33,7 +33,7 @@ impl Gateway {
                 return Ok(Err(DiscardReason::Unsubscribed));
             }
         }
-        let topic = amqp_codec::mqtt::topic(message);
+        let topic = message::mqtt::topic(message);
         let check = |it: &Access| state.check_routing_key(it, Right::Read, name, key, Some(&topic));
         match principal.authorize(access, check).await {
             Err(error) if error.code == code::ACCESS_REFUSED => {

@@ -69,7 +69,7 @@ impl Gateway {
     /// Whether `store` has a message for the topic of `message`.
     pub(crate) async fn has_retained(&mut self, store: Option<QueueId>, message: &Message) -> bool {
         let Some(store) = store else { return false };
-        let cursor = TopicCursor { filter: amqp_codec::mqtt::topic(message), after: String::new() };
+        let cursor = TopicCursor { filter: message::mqtt::topic(message), after: String::new() };
         matches!(self.cx.retained_reader.read(store, cursor, 0).await, Ok(Reply::TooLarge(_)))
     }
 

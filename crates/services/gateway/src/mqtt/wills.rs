@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use amqp_codec::properties::Properties;
 use auth::Principal;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use client_api::mqtt::{SessionExpiry, Will};
 use client_api::request::{Error, Publish, PublishOptions};
+use message::properties::{MessageExt as _, Properties};
 use metadata::command::Command;
 use metadata::objects::client_claim::{BRIEF_KEEP_ALIVE_SECS, ClientClaim, StoredWill};
 use model::id::ConnectionId;
@@ -215,13 +215,12 @@ async fn prepare(
     let message = Message::decode(bytes.into());
     let mut message = message.map_err(|_| Error::precondition("the stored will is malformed"))?;
     // Subscribers are told the remaining lifetime of a message, which starts at its timestamp.
-    if let Ok(properties @ Properties { timestamp: Some(_), .. }) =
-        Properties::parse(message.properties())
-    {
+    let properties = message.properties();
+    if properties.timestamp.is_some() {
         let timestamp = Some(clock::to_wall_time(clock::now().0) / 1000);
-        message = message.with_properties(&Properties { timestamp, ..properties }.encode());
+        message = message.with_properties(&Properties { timestamp, ..properties });
     }
-    let alternative_keys = model::mqtt::alternative_keys(&amqp_codec::mqtt::topic(&message));
+    let alternative_keys = model::mqtt::alternative_keys(&message::mqtt::topic(&message));
     let options =
         PublishOptions { retain: will.retain, alternative_keys, ..PublishOptions::default() };
     let options = Some(Box::new(options));

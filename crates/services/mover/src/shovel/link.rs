@@ -18,7 +18,7 @@ use admin_api::shovels::{
     DeleteAfter, ShovelProgress, ShovelSpec, ShovelState, StreamPosition, Target,
     UnforwardableMessage,
 };
-use amqp_codec::properties::Properties;
+use message::properties::MessageExt as _;
 use model::message::Message;
 
 use super::budget::HeldMessage;
@@ -668,7 +668,7 @@ impl Link {
 /// Identifies a message for an operator, without revealing its content.
 fn describe(message: &Message, body_len: u64) -> String {
     let (exchange, key) = message.raw_route();
-    let id = Properties::parse_unchecked(message.properties()).ok().and_then(|all| all.message_id);
+    let id = message.properties().message_id;
     let names = [("exchange", Some(exchange)), ("routing key", Some(key)), ("ID", id)];
     let names = names.into_iter().filter_map(|(label, name)| {
         name.map(|name| format!("{label} '{}', ", name[..name.len().min(80)].escape_ascii()))

@@ -5,8 +5,8 @@
 use admin_api::from_json;
 use admin_api::shovels::{EndpointUri, Origin, ShovelSpec, Target};
 use amq_protocol_types::{AMQPValue, FieldTable, LongString};
-use amqp_codec::properties::{MessageHeaders, Properties};
-use amqp_codec::table::{self, Value};
+use message::properties::{MessageExt as _, Properties};
+use message::table::{self, Value};
 use model::message::Message;
 
 const FORWARD_HEADER: &str = "x-shovelled";
@@ -22,8 +22,8 @@ pub(super) struct Rewriter {
     /// `None` keeps the exchange of each message.
     exchange: Option<String>,
     routing_key: Option<String>,
-    /// The encoded properties that replace those of each message, if there are any.
-    replacements: Option<Vec<u8>>,
+    /// A message with the properties that replace those of each message, if there are any.
+    replacements: Option<Message>,
     /// This shovel's item of `x-shovelled`, as an encoded field value.
     hop: Option<Vec<u8>>,
     adds_timestamp: bool,
@@ -61,7 +61,8 @@ impl Rewriter {
         // The parser has checked that these can be encoded.
         let replacements = Some(&destination.publish_properties)
             .filter(|fields| !fields.is_empty())
-            .and_then(|fields| from_json::properties(fields, None).ok());
+            .and_then(|fields| from_json::properties(fields, None).ok())
+            .map(|properties| Message::from_parts("", "", &properties, &[]));
         let hop =
             destination.add_forward_headers.then(|| encode_hop(spec, cluster_name, vhost, name));
         let is_local_queue = matches!(destination.target, Target::Queue { .. })
@@ -86,12 +87,12 @@ impl Rewriter {
 
     /// Returns the message to publish, in a buffer of its own. `now_secs` is Unix time.
     pub(super) fn apply(&self, message: &Message, now_secs: u64) -> Message {
-        let properties = self.rewrite_properties(message.properties(), now_secs);
+        let properties = self.rewrite_properties(message, now_secs);
         let (exchange, routing_key) = message.raw_route();
         let copy = Message::from_raw_parts(
             self.exchange.as_deref().map_or(exchange, str::as_bytes),
             self.routing_key.as_deref().map_or(routing_key, str::as_bytes),
-            properties.as_deref().unwrap_or(message.properties()),
+            properties.as_deref().unwrap_or(message.encoded_properties()),
             message.body(),
         );
         let is_dead_letter = match self.dead_letters {
@@ -103,18 +104,17 @@ impl Rewriter {
     }
 
     /// Returns `None` if the properties stay as they are.
-    fn rewrite_properties(&self, encoded: &[u8], now_secs: u64) -> Option<Vec<u8>> {
+    fn rewrite_properties(&self, message: &Message, now_secs: u64) -> Option<Vec<u8>> {
         let has_copies =
             |headers| COPY_HEADERS.iter().any(|name| table::get(headers, name).is_some());
         let edits_headers = self.hop.is_some()
             || self.adds_timestamp
-            || (self.removes_copies && Properties::find_headers(encoded).is_some_and(has_copies));
+            || (self.removes_copies && message.headers().is_some_and(has_copies));
         if !edits_headers && self.replacements.is_none() {
             return None;
         }
-        let old = Properties::parse_unchecked(encoded).ok()?;
-        let new = self.replacements.as_deref().and_then(|bytes| Properties::parse(bytes).ok());
-        let new = new.unwrap_or_default();
+        let old = message.properties();
+        let new = self.replacements.as_ref().map(Message::properties).unwrap_or_default();
         let headers =
             edits_headers.then(|| self.rewrite_headers(old.headers.unwrap_or_default(), now_secs));
         let merged = Properties {
@@ -223,7 +223,7 @@ mod tests {
         for (definition, route) in cases {
             let result = rewriter("n", definition).apply(&original, 0);
             assert_eq!((result.exchange(), result.routing_key()), route);
-            assert_eq!(result.properties(), original.properties());
+            assert_eq!(result.encoded_properties(), original.encoded_properties());
             assert_eq!(result.body(), original.body());
         }
     }
@@ -243,7 +243,11 @@ mod tests {
             let spec = ShovelSpec::parse("n", &definition).unwrap();
             let result = Rewriter::new(&spec, "cluster", "/", "n", true).apply(&original, 0);
             let expected = if is_kept { headers } else { Some([].as_slice()) };
-            assert_eq!(Properties::find_headers(result.properties()), expected, "{definition}");
+            assert_eq!(
+                Properties::find_headers(result.encoded_properties()),
+                expected,
+                "{definition}"
+            );
         }
     }
 
@@ -279,7 +283,7 @@ mod tests {
         let definition = json!({"dest-publish-properties": {"delivery_mode": 2, "type": "t"}});
         let result = rewriter("n", definition).apply(&message(original), 0);
         let expected = Properties { delivery_mode: Some(2), kind: Some(b"t"), ..original };
-        assert_eq!(Properties::parse(result.properties()), Ok(expected));
+        assert_eq!(Properties::parse(result.encoded_properties()), Ok(expected));
     }
 
     #[test]
@@ -317,7 +321,7 @@ mod tests {
         for _ in 0..200 {
             current = shovel.apply(&current, 0);
         }
-        let properties = Properties::parse(current.properties()).unwrap();
+        let properties = current.properties();
         let length = properties.header(FORWARD_HEADER).unwrap().bytes.len();
         assert!(length.abs_diff(MAX_HISTORY_BYTES) < 256, "{length}");
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 pub(super) use admin_api::shovels::Position;
 use admin_api::shovels::{Fingerprint, Origin, STREAM_OFFSET, SourceSpec, StreamPosition};
-use amqp_codec::properties::MessageHeaders;
+use message::properties::MessageExt as _;
 use model::message::Message;
 use stream_core::log::messages_between;
 
@@ -170,13 +170,13 @@ impl StreamCursor {
         let Some(offset) = (self.phase != Phase::Queue).then(|| offset_of(message)).flatten()
         else {
             // Properties that are too large are not read, so they prove nothing.
-            if !message.properties().is_empty() {
+            if !message.encoded_properties().is_empty() {
                 self.on_ordinary_queue();
             }
             return Verdict::Forward;
         };
         let mut hasher = crc32fast::Hasher::new();
-        hasher.update(message.properties());
+        hasher.update(message.encoded_properties());
         hasher.update(&body_len.to_be_bytes());
         // The known message may have been too large until the limit was raised.
         let without_body = Some(Fingerprint { offset, checksum: hasher.clone().finalize() });

@@ -104,6 +104,7 @@ impl World {
         }
     }
 
+    #[expect(clippy::too_many_lines, reason = "a case for each step")]
     fn node_steps(&self, index: usize, bounds: &Bounds, driver: DriverModel, out: &mut Vec<Step>) {
         let node = &self.nodes[index];
         let Some(machine) = &node.machine else {
@@ -285,6 +286,7 @@ impl World {
         world
     }
 
+    #[expect(clippy::too_many_lines, reason = "an arm for each step")]
     fn apply(&mut self, step: Step, driver: DriverModel) {
         match step {
             Step::Start(index) => {

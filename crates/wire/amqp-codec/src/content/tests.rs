@@ -58,5 +58,5 @@ fn empty_body_is_complete() {
     assert!(assembler.is_complete());
     let message = assembler.finish();
     assert_eq!((message.exchange(), message.routing_key()), ("e", "k"));
-    assert_eq!((message.properties(), message.body()), (&[0, 0][..], &[][..]));
+    assert_eq!((message.encoded_properties(), message.body()), (&[0, 0][..], &[][..]));
 }

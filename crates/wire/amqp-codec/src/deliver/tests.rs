@@ -14,7 +14,7 @@ fn encode_reference(
     message: &Message,
     frame_max: u32,
 ) -> Vec<u8> {
-    let properties = parse_properties(message.properties()).unwrap().1;
+    let properties = parse_properties(message.encoded_properties()).unwrap().1;
     let body_size = message.body().len() as u64;
     let header = AMQPContentHeader { class_id: 60, body_size, properties };
     let mut frames = vec![

@@ -4,10 +4,11 @@ use bytes::Buf;
 use proptest::prelude::*;
 
 use super::*;
-use crate::table::MAX_DEPTH;
 use crate::testing::{field_table, mutate, short_string};
+use message::table::MAX_DEPTH;
 
 /// Generates methods with tables, flags and strings in various positions.
+#[expect(clippy::too_many_lines, reason = "a strategy for each method")]
 fn methods() -> impl Strategy<Value = AMQPClass> {
     (
         field_table(),

@@ -9,7 +9,7 @@ use crate::testing::{body, frame_max, message, mutate, short_string};
 
 fn messages_equal(left: &Message, right: &Message) -> bool {
     left.route() == right.route()
-        && left.properties() == right.properties()
+        && left.encoded_properties() == right.encoded_properties()
         && left.body() == right.body()
 }
 
@@ -21,7 +21,7 @@ fn encode_publish(channel: u16, mandatory: bool, message: &Message, frame_max: u
         message.exchange(),
         message.routing_key(),
         mandatory,
-        message.properties(),
+        message.encoded_properties(),
         message.body(),
         frame_max,
     );
@@ -121,7 +121,7 @@ proptest! {
             }
             None => prop_assert!(!fits_one_frame),
         }
-        let properties = parse_properties(message.properties()).unwrap().1;
+        let properties = parse_properties(message.encoded_properties()).unwrap().1;
         let method = AMQPClass::Basic(AMQPMethod::Publish(basic::Publish {
             exchange: message.exchange().into(),
             routing_key: message.routing_key().into(),

@@ -38,19 +38,21 @@ fn receive_sorted(worker: &mut Worker, count: usize) -> Vec<String> {
 #[test]
 fn groups_decide_which_message_is_next() {
     let mut fixture = quorum(builder().size(1).start(), 0);
-    for via in Via::MANUAL {
-        ordered_group_waits_for_its_oldest_message(&fixture, via);
-        concurrency_limits_each_group(&fixture, via);
-    }
-    for via in Via::ALL {
-        fair_groups_take_turns_within_their_rate(&fixture, via);
-    }
-    shovel_continues_a_group_after_each_confirm(&fixture);
-    group_waits_for_its_retry_and_its_rate(&fixture);
-    length_limit_refuses_only_the_full_group(&fixture);
-    missing_and_long_keys_are_accepted(&fixture);
-    only_ordered_groups_refuse_no_ack(&fixture);
-    group_is_listed_and_purged(&fixture);
+    e2e::scenarios!(
+        for via in Via::MANUAL {
+            ordered_group_waits_for_its_oldest_message(&fixture, via);
+            concurrency_limits_each_group(&fixture, via);
+        },
+        for via in Via::ALL {
+            fair_groups_take_turns_within_their_rate(&fixture, via);
+        },
+        shovel_continues_a_group_after_each_confirm(&fixture),
+        group_waits_for_its_retry_and_its_rate(&fixture),
+        length_limit_refuses_only_the_full_group(&fixture),
+        missing_and_long_keys_are_accepted(&fixture),
+        only_ordered_groups_refuse_no_ack(&fixture),
+        group_is_listed_and_purged(&fixture),
+    );
     fixture.kind = table! { "x-queue-type" => "stream" };
     fixture.assert_refuses_groups();
 }

@@ -230,7 +230,7 @@ function Search({
         <Input label="Body contains" type="search" {...field("body")} />
         <Input label="Message ID" {...field("message_id")} />
         <Input label="Correlation ID" {...field("correlation_id")} />
-        <Input label="Routing key contains" {...field("routing_key")} />
+        <Input label="Routing key pattern" placeholder="orders.#" {...field("routing_key")} />
         <Input label="Header name" required={needsHeader} {...field("header")} />
         <Input
           label="Header contains"

@@ -24,7 +24,7 @@ pub(super) fn approximate(arguments: &FieldTable) -> Map<String, Value> {
 pub(super) fn encode_inexact(arguments: &FieldTable) -> Option<String> {
     let mut inexact = arguments.inner().clone();
     inexact.retain(|key, value| !is_exact_entry(key.as_str(), value));
-    let encoded = (!inexact.is_empty()).then(|| amqp_codec::table::encode(&inexact.into()))?;
+    let encoded = (!inexact.is_empty()).then(|| message::table::encode(&inexact.into()))?;
     Some(STANDARD.encode(&encoded[size_of::<u32>()..]))
 }
 
@@ -35,7 +35,7 @@ pub(super) fn import(
 ) -> ApiResult<FieldTable> {
     let bytes = STANDARD.decode(encoded.unwrap_or_default()).ok();
     let mut arguments = bytes
-        .and_then(|bytes| amqp_codec::table::parse(&bytes).ok())
+        .and_then(|bytes| message::table::parse(&bytes).ok())
         .ok_or_else(|| ApiError::bad_request("encoded_arguments is not a table in base64"))?;
     for (key, _) in &arguments {
         fields.remove(&table::escape_key(key.as_str()));

@@ -1,5 +1,7 @@
 //! `/queues/VHOST/NAME/parked`: retrying or skipping the messages that have parked their groups.
 
+use admin_api::request::Groups;
+use message::group;
 use metadata::objects::queue::Queue;
 use model::groups::{GroupList, ParkedAction};
 use model::id::Seq;
@@ -73,7 +75,8 @@ async fn list(cx: &RequestContext, queue: &Queue, groups: GroupSelection) -> Api
     if !cx.state.has_safeguards() {
         return Ok(Vec::new());
     }
-    let groups = cx.node.groups(queue.id, groups).await?.into_iter().flat_map(|list| list.groups);
+    let listing = super::call_leader(cx, queue, Groups { queue: queue.id, selection: groups });
+    let groups = listing.await?.into_iter().flat_map(|list| list.groups);
     Ok(groups.filter_map(|group| group.state.parked).collect())
 }
 
@@ -89,7 +92,7 @@ async fn select(
     match (ids, group, all.unwrap_or(false)) {
         (Some(ids), None, false) => Ok((action, parse_ids(&ids)?.into_iter().map(Seq).collect())),
         (None, Some(key), false) => {
-            let selection = GroupSelection::One(cx.node.group_id(key.as_bytes()));
+            let selection = GroupSelection::One(group::group_id(key.as_bytes()));
             Ok((action, list(cx, queue, selection).await?))
         }
         (None, None, true) if action == ParkedAction::Retry => {

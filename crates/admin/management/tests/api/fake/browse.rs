@@ -40,7 +40,12 @@ impl FakeNode {
                 ttl: None,
                 arrived_at: None,
                 body_bytes: u32::try_from(body.len()).unwrap(),
-                message: Message::from_parts(message.exchange(), key, message.properties(), kept),
+                message: Message::from_parts(
+                    message.exchange(),
+                    key,
+                    message.encoded_properties(),
+                    kept,
+                ),
             });
             if page.messages.len() == query.max_messages {
                 page.next = Some(SeqRange { first: seq + 1, last });

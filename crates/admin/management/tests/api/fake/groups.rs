@@ -1,5 +1,6 @@
 //! Message groups and deletions. Every quorum queue is grouped by the bodies of its messages.
 
+use message::group::group_id;
 use metadata::objects::queue::QueueKind;
 use model::groups::{GroupKey, GroupList, ListedGroup, MemberPage, ParkedAction};
 use model::id::{QueueId, Seq};
@@ -8,10 +9,6 @@ use model::time::Timestamp;
 use model::unacknowledged::Holder;
 
 use super::FakeNode;
-
-pub(super) fn group_id(key: &[u8]) -> GroupId {
-    GroupId(key.iter().copied().map(u64::from).sum())
-}
 
 impl FakeNode {
     /// The IDs of the deleted messages, in the order of their deletion.

@@ -89,8 +89,25 @@ impl FakeNode {
 
     fn handle(&self, node: NodeId, request: AdminRequest) -> Bytes {
         let unreachable = || Refusal::unavailable("node is unreachable");
+        // These lock the state themselves.
+        match &request {
+            AdminRequest::Unacknowledged(it) => return it.reply(Ok(Some(self.held_messages()))),
+            AdminRequest::Groups(it) => {
+                return it.reply(Ok(self.list_groups(it.queue, it.selection)));
+            }
+            AdminRequest::GroupMembers(it) => {
+                return it.reply(Ok(self.list_members(it.queue, it.id, it.first)));
+            }
+            AdminRequest::Delayed(it) => return it.reply(self.read_delayed(&it.query).map(Some)),
+            _ => {}
+        }
         let mut inner = self.inner.lock();
         match request {
+            AdminRequest::TransferLeadership(it) if it.to == LOCAL_ID => it.reply(Ok(())),
+            AdminRequest::TransferLeadership(it) => it.reply(Err(Refusal::unavailable(format!(
+                "failed to transfer leadership of {}",
+                it.queue
+            )))),
             AdminRequest::Drain(it) if node != LOCAL_ID => it.reply(Err(unreachable())),
             AdminRequest::Drain(it) => it.reply(Ok(DrainReport {
                 connections: 2,

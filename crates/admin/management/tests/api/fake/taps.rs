@@ -1,6 +1,6 @@
 //! A tap whose content the test sets.
 
-use model::tap::{TapBatch, TapSpec};
+use message::tap::{TapBatch, TapSpec};
 
 use super::FakeNode;
 

@@ -36,7 +36,7 @@ use queue_shard::command::{
     Batch, Command, ConfirmTarget, ConsumeRequest, ConsumeResult, Content, DeleteConditions,
     DeleteResult, Enqueue, IfEmpty, QueueOp, Settlement, ShardEvent,
 };
-use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
+use queue_shard::connection_handle::ConnectionHandle;
 use queue_shard::context::{ShardConfig, ShardContext};
 use queue_shard::credit::BaseCredit;
 use queue_shard::event_sink::EventSink;
@@ -795,15 +795,11 @@ impl TestNode {
     pub(super) fn client(&self) -> TestClient {
         let id = self.last_connection.fetch_add(1, Ordering::Relaxed) + 1;
         let mailbox = Mailbox::new();
-        let origin = Arc::new(ConnectionHandle {
-            id: ConnectionId(id.into()),
-            sink: EventSink::new(mailbox.clone()),
-            totals: Arc::default(),
-            in_flight: InFlightBytes::default(),
-            is_shovel: false.into(),
-            is_mqtt: false,
-            is_will: false,
-        });
+        let origin = Arc::new(ConnectionHandle::new(
+            ConnectionId(id.into()),
+            EventSink::new(mailbox.clone()),
+            Arc::default(),
+        ));
         TestClient { local: self.local, shards: Arc::clone(&self.shards), origin, mailbox }
     }
 }

@@ -1,6 +1,7 @@
 //! Tests of message deduplication.
 
 use model::settings::{Deduplication, DeduplicationWindow, Overflow};
+use queue_shard::rpc::command::PublishedMessage;
 
 use super::*;
 

@@ -3,6 +3,7 @@
 use model::cursor::{Cursor, DelayedPosition};
 use queue_core::command::RestoredState;
 use queue_shard::forwarder::Cause;
+use queue_shard::forwarder::ForwardProgress;
 use queue_shard::settings::DelaySettings;
 
 use super::*;

@@ -1,6 +1,7 @@
 //! Tests of the store of retained MQTT messages.
 
 use model::mqtt::{TopicCursor, routing_key};
+use queue_shard::rpc::command::PublishedMessage;
 use queue_shard::settings::RetainedSettings;
 
 use super::*;

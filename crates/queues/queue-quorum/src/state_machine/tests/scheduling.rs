@@ -1,5 +1,6 @@
 //! Golden tests of delayed retries, delivery limits and message groups.
 
+use model::id::ConnectionId;
 use model::scheduling::{GroupBy, GroupMode, GroupRules, Grouping, Rate, RatePeriod, Scheduling};
 use model::settings::{DelayedRetry, RetryType};
 

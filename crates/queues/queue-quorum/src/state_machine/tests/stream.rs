@@ -1,6 +1,8 @@
 //! Tests of the commands of a stream.
 
+use model::id::ConnectionId;
 use queue_core::command::RestoredState;
+use queue_shard::command::DeleteConditions;
 use queue_shard::dead_letter::with_header;
 use queue_shard::settings::StreamSettings;
 

@@ -1,4 +1,4 @@
-use amqp_codec::set_aside::Label;
+use message::set_aside::Label;
 use model::settings::DeadLetterFallback;
 use model::version::V2;
 

@@ -17,6 +17,7 @@ use model::flow::FlowReason::QueueUnavailable;
 use model::time::{Millis, Timestamp};
 
 use super::retry::retry_policy;
+use super::waiter::Patience;
 use super::{Leader, PendingCommand, QueueClient, Request, Waiter, subscriber};
 use crate::outboxes::Outboxes;
 use crate::rpc::command::QueueCommand;
@@ -84,7 +85,7 @@ impl QueueClient {
     /// Records the current leader, or that there is none, and applies the failover policy.
     pub fn set_leader(&mut self, now: Timestamp, outboxes: &mut Outboxes, leader: Option<Leader>) {
         if leader != self.leader() {
-            self.fail_withdrawn_wills();
+            self.fail_withdrawn();
         }
         match self.failover {
             Failover::Resubscribe(_) if leader != self.leader() => {
@@ -99,7 +100,7 @@ impl QueueClient {
                 self.switch_leader(now, None);
                 self.fail_without_home(outboxes);
             }
-            Failover::Fail if leader != self.leader() && self.is_stored_session() => {
+            Failover::Fail if leader != self.leader() && self.keeps_consumers() => {
                 self.switch_leader(now, leader);
                 self.resubscribe(now);
             }
@@ -207,7 +208,8 @@ impl QueueClient {
             }
             // It must not overtake the parked ones if the home node returns before the next flush.
             (Waiter::Publisher(publish), _)
-                if !self.parked.is_empty() && publish.awaits_home(&self.destination) =>
+                if !self.parked.is_empty()
+                    && publish.patience(&self.destination) != Patience::None =>
             {
                 let waiter = Waiter::Publisher(publish);
                 self.parked.push(PendingCommand { command, waiter, submitted_at: now });

@@ -2,15 +2,15 @@
 //!
 //! Commands fail and consumers are cancelled, with these exceptions:
 //!
-//! - MQTT publishes that await a confirm, and the consumers of stored MQTT sessions, wait for the
-//!   home node to return (ADR 0116).
-//! - Publishes to a temporary queue skip it. Those that await a confirm first wait until this node
-//!   knows that the home node has failed, and leave a notice for its return (ADR 0104).
+//! - Publishes wait as their [`Patience`] says.
+//! - The consumers of a subscriber's durable queue wait for the home node to return.
+//! - Publishes that skip a temporary queue leave a notice for its return.
 
 use model::cancel::CancelReason;
 use model::id::NodeId;
 use model::time::{Millis, Timestamp};
 
+use super::waiter::Patience;
 use super::{PendingCommand, QueueClient, QueueUnavailable, Request, Waiter};
 use crate::context::ShardContext;
 use crate::outboxes::Outboxes;
@@ -51,12 +51,15 @@ impl QueueClient {
         }
     }
 
-    /// Fails the wills that no longer wait. Their clients may have returned, and the next leader
+    /// Fails the publishes that a closed connection has withdrawn. Their clients may have returned, and the next leader
     /// could store them after newer messages.
-    pub(super) fn fail_withdrawn_wills(&mut self) {
+    pub(super) fn fail_withdrawn(&mut self) {
         for pending in self.parked.iter_mut().chain(self.resend_buffer.pending_mut()) {
             let Waiter::Publisher(publish) = &pending.waiter else { continue };
-            if publish.connection.as_ref().is_some_and(|it| it.is_will && !it.outwaits_queues())
+            if publish
+                .connection
+                .as_ref()
+                .is_some_and(|it| it.policy().withdraws_on_close && !it.outwaits_queues())
                 && let (command, Waiter::Publisher(publish)) = pending.withdraw()
             {
                 publish.fail(&self.destination, &command, QueueUnavailable);
@@ -70,7 +73,7 @@ impl QueueClient {
         let (mut failed, mut has_sent, mut has_skipped) = (Vec::new(), false, false);
         let (queue, numbers) = (&self.destination, self.resend_buffer.first_number()..);
         for (number, pending) in numbers.zip(self.resend_buffer.pending_mut()) {
-            let waits = matches!(&pending.waiter, Waiter::Publisher(it) if it.awaits_home(queue));
+            let waits = matches!(&pending.waiter, Waiter::Publisher(it) if it.patience(queue) != Patience::None);
             if pending.is_publish() && !waits {
                 pending.fail_publish(queue);
             }
@@ -102,7 +105,7 @@ impl QueueClient {
         for request in failed.into_iter().filter(|request| !request.reply_to.is_none()) {
             self.complete(outboxes, request, Reply::NoQueue);
         }
-        if !self.destination.is_stored_session {
+        if !self.destination.keeps_consumers {
             self.drop_consumers(outboxes, CancelReason::QueueUnavailable);
         }
     }

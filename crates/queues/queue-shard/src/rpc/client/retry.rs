@@ -10,17 +10,22 @@
 //!
 //! A new request needs:
 //!
-//! - a row in [`retry_policy`];
-//! - a reply in `apply_duplicate` of `queue-quorum`, and an arm in `apply_remote_command` of
-//!   `queue-classic`;
+//! - an arm in `retry_policy` and in [`Duplicate::of`], which the compiler asks for;
+//! - an arm in `apply_remote_command` of `queue-classic`;
 //! - an entry in `failover::depends_on_consumers`, if the consumers of other nodes affect its result;
 //! - an entry in `move_publishes_last`, if it would destroy held publishes by overtaking them.
 
 use model::id::ConsumerId;
 
 use crate::command::MoveStep;
-use crate::rpc::command::QueueCommand;
+use crate::rpc::command::{QueueCommand, SeqRange};
 use crate::rpc::response::Reply;
+
+/// The consumer is cancelled either way. `true` would only ask the caller to delete an auto-delete
+/// queue, and a queue with a Raft group never answers that.
+const CANCELLED: Reply = Reply::Cancelled(false);
+/// The count is only reported, whereas a retry would drop the messages published since.
+const PURGED: Reply = Reply::Purged(0);
 
 /// The rules for one kind of command.
 pub(super) struct RetryPolicy {
@@ -52,11 +57,8 @@ pub(super) fn retry_policy(command: &QueueCommand) -> RetryPolicy {
     use QueueCommand as C;
     let lost_reply = match command {
         C::Consume(spec) => GuessFromConsumer(spec.consumer),
-        // The consumer is cancelled either way. `true` would only ask the caller to delete an
-        // auto-delete queue, and a queue with a Raft group never answers that.
-        C::Cancel { .. } => Guess(Reply::Cancelled(false)),
-        // The count is only reported, whereas a retry would drop the messages published since.
-        C::Purge => Guess(Reply::Purged(0)),
+        C::Cancel { .. } => Guess(CANCELLED),
+        C::Purge => Guess(PURGED),
         // The mover repeats the step itself, and a repeated deletion would report no messages.
         C::Move(_) => Fail,
         // A retry would report that the message was no longer pending.
@@ -84,5 +86,52 @@ pub(super) fn retry_policy(command: &QueueCommand) -> RetryPolicy {
             || matches!(command, C::Move(it) if matches!(it.step, MoveStep::Acquire | MoveStep::Remove)),
         // The next active node needs `Hello` to recognize this boot.
         survives_failover: matches!(command, C::Consume(_) | C::Count | C::Hello),
+    }
+}
+
+/// How a queue with a Raft group answers a command that it has already applied. Every command that
+/// has a reply needs an answer, or its caller would wait until the next attach.
+#[derive(Debug)]
+pub enum Duplicate {
+    /// The command has no reply.
+    Silent,
+    /// The real reply is not kept. After [`Reply::Lost`], the sender retries or fails the request.
+    Reply(Reply),
+    /// Repeats the refusal, if there was one.
+    Publish,
+    /// Resends the unsettled deliveries once more, which the sender skips.
+    Attach { consumers: Vec<ConsumerId>, received: Vec<SeqRange> },
+    /// Repeats whether the consumer has been subscribed.
+    Consume(ConsumerId),
+    /// Answers with the present counts.
+    Count,
+    /// Repeats the message if it is still unsettled, and otherwise answers [`Reply::Lost`].
+    Get,
+}
+
+impl Duplicate {
+    /// There is no default arm, so that each new command needs a decision.
+    pub fn of(command: QueueCommand) -> Self {
+        use QueueCommand as C;
+        match command {
+            C::Publish(_) | C::Invalid { is_publish: true, .. } => Self::Publish,
+            C::Attach { consumers, received } => Self::Attach { consumers, received },
+            C::Consume(spec) => Self::Consume(spec.consumer),
+            C::Count => Self::Count,
+            C::Get { .. } => Self::Get,
+            C::Cancel { .. } => Self::Reply(CANCELLED),
+            C::Purge => Self::Reply(PURGED),
+            // The mover repeats the step under a new number.
+            C::Move(_) => Self::Reply(Reply::Empty),
+            // Its caller may already have a refusal, so only the sender may repeat it.
+            C::Delete(_) => Self::Reply(Reply::Lost),
+            C::Offsets(_) | C::CancelDelayed { .. } | C::Invalid { .. } => Self::Reply(Reply::Lost),
+            C::Settle { .. } | C::SettleFetched { .. } | C::Touch | C::Skipped => Self::Silent,
+            C::Sent { .. } | C::Limit { .. } | C::Grant { .. } | C::Credit { .. } => Self::Silent,
+            C::Detach { .. } | C::ConnectionLost { .. } | C::Evict { .. } => Self::Silent,
+            C::Hello | C::Noop | C::Progress(_) | C::ForgetKeys { .. } => Self::Silent,
+            C::Configure(_) | C::Tick | C::Forwarded(_) | C::Version(_) => Self::Silent,
+            C::NodeRestarted { .. } | C::NodeLost { .. } => Self::Silent,
+        }
     }
 }

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use super::failover::{PairFailover, RESUBSCRIPTION_TIME};
 use super::*;
 use crate::command::{DeleteConditions, DeleteResult, IfEmpty, QueueCounts};
-use crate::connection_handle::InFlightBytes;
+use crate::connection_handle::PublisherPolicy;
 use crate::event_sink::EventSink;
 use crate::rpc::command::{Admission, PublishedMessage};
 use crate::spec::Placement;
@@ -61,15 +61,11 @@ struct Fixture {
 impl Fixture {
     fn new() -> Self {
         let mailbox = Mailbox::new();
-        let connection = Arc::new(ConnectionHandle {
-            id: ConnectionId(1),
-            sink: EventSink::new(mailbox.clone()),
-            totals: Arc::default(),
-            in_flight: InFlightBytes::default(),
-            is_shovel: false.into(),
-            is_mqtt: false,
-            is_will: false,
-        });
+        let connection = Arc::new(ConnectionHandle::new(
+            ConnectionId(1),
+            EventSink::new(mailbox.clone()),
+            Arc::default(),
+        ));
         Self { client: new_client(), outboxes: Outboxes::default(), connection, mailbox }
     }
 
@@ -111,8 +107,12 @@ impl Fixture {
 
     /// Makes the connection an MQTT client, and the queue that of a stored session.
     fn for_mqtt(failover: Failover) -> Self {
+        Self::with_policy(PublisherPolicy::MQTT, failover)
+    }
+
+    fn with_policy(policy: PublisherPolicy, failover: Failover) -> Self {
         let mut fixture = Self::new();
-        Arc::get_mut(&mut fixture.connection).unwrap().is_mqtt = true;
+        fixture.connection.set_policy(policy);
         fixture.client.destination.name = "mqtt-subscription-aqos1".into();
         fixture.client.set_failover(failover);
         fixture
@@ -274,8 +274,10 @@ fn mqtt_publishes_expire_once_their_publisher_has_left() {
 fn only_a_withdrawn_will_is_not_sent_to_the_next_leader() {
     for (is_will, is_closed) in [(true, true), (true, false), (false, true)] {
         for failover in [Failover::Fail, Failover::Resend { hint: None }] {
-            let mut fixture = Fixture::for_mqtt(failover);
-            Arc::get_mut(&mut fixture.connection).unwrap().is_will = is_will;
+            let mut fixture = Fixture::with_policy(
+                if is_will { PublisherPolicy::WILL } else { PublisherPolicy::MQTT },
+                failover,
+            );
             fixture.publish(1);
             fixture.set_leader(NOW, None);
             if is_closed {
@@ -313,7 +315,7 @@ async fn only_a_full_session_is_hidden_from_an_mqtt_publisher() {
 fn the_consumer_of_a_stored_session_outlasts_its_home_node() {
     let mut fixture = Fixture::with_consumer(AckMode::Client);
     fixture.client.set_failover(Failover::Fail);
-    fixture.client.destination.is_stored_session = true;
+    fixture.client.destination.keeps_consumers = true;
     for leader in [NEXT_LEADER, LEADER] {
         fixture.set_leader(NOW, None);
         assert!(fixture.client.is_active(CONSUMER));

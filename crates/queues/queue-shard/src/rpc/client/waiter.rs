@@ -1,4 +1,19 @@
-//! Recipients of the results of queue commands.
+//! Recipients of the results of queue commands, and what becomes of a publish that its queue does
+//! not store.
+//!
+//! [`PendingPublish::patience`] decides how long a publish waits for an unreachable queue. The first
+//! matching row applies:
+//!
+//! | Publish | Patience | When that ends |
+//! |---|---|---|
+//! | Nobody waits for a confirm | None | Skips a temporary queue, and fails for any other |
+//! | To a temporary queue whose node has failed | None | Skips the queue |
+//! | From a connection that outwaits queues | Unlimited | |
+//! | To a temporary queue whose node may be healthy | Until the timeout | Fails |
+//! | Any other | None | Fails |
+//!
+//! A publish that must reach a queue fails instead of skipping it; see
+//! [`ConfirmTarget::may_skip_queue`].
 
 use std::sync::Arc;
 
@@ -33,10 +48,21 @@ pub(super) struct Destination {
     pub(super) doubt_until: Option<Timestamp>,
     /// The [cluster version](model::version). Kept current only for a temporary queue.
     pub(super) cluster_version: u8,
-    /// Whether the queue is a durable one for MQTT subscriptions.
-    pub(super) is_stored_session: bool,
+    /// Whether consumers outlast an outage, because the broker has subscribed them for clients that
+    /// could not subscribe again.
+    pub(super) keeps_consumers: bool,
     /// See [`Origin::is_private`].
     pub(super) is_private: bool,
+}
+
+/// How long a publish is kept while the home node of its classic queue is disconnected. While a
+/// leader is elected or a journal pair fails over, every publish waits at least until the timeout.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Patience {
+    None,
+    UntilTimeout,
+    /// For as long as the publisher is connected. This also lifts the timeout of any other queue.
+    Unlimited,
 }
 
 /// A publish that has not been confirmed or nacked yet.
@@ -54,16 +80,18 @@ impl PendingPublish {
         matches!(self.confirm, ConfirmTarget::Confirm { .. } | ConfirmTarget::Fanout(_))
     }
 
-    /// Whether the publish waits for `queue` for as long as its publisher is connected.
-    pub(super) fn outwaits(&self, queue: &Destination) -> bool {
-        (!queue.is_temporary || queue.doubt_until.is_some())
-            && self.has_confirm()
-            && self.connection.as_deref().is_some_and(ConnectionHandle::outwaits_queues)
-    }
-
-    /// Whether the publish is kept while the home node of `queue` is disconnected.
-    pub(super) fn awaits_home(&self, queue: &Destination) -> bool {
-        self.outwaits(queue) || (queue.doubt_until.is_some() && self.has_confirm())
+    /// See the [table](self).
+    pub(super) fn patience(&self, queue: &Destination) -> Patience {
+        let is_in_doubt = queue.doubt_until.is_some();
+        if !self.has_confirm() || (queue.is_temporary && !is_in_doubt) {
+            Patience::None
+        } else if self.connection.as_deref().is_some_and(ConnectionHandle::outwaits_queues) {
+            Patience::Unlimited
+        } else if is_in_doubt {
+            Patience::UntilTimeout
+        } else {
+            Patience::None
+        }
     }
 
     /// Nacks the publish in `command`, or skips its queue if that is temporary. Returns whether the
@@ -74,7 +102,7 @@ impl PendingPublish {
         command: &QueueCommand,
         reason: FlowReason,
     ) -> bool {
-        let is_skipped = queue.is_temporary && !self.awaits_home(queue);
+        let is_skipped = queue.is_temporary && self.patience(queue) == Patience::None;
         if is_skipped && self.confirm.may_skip_queue(self.connection.as_deref()) {
             self.confirm_dropped(queue, command, DiscardReason::TemporaryQueueSkipped);
             return true;

@@ -1,6 +1,7 @@
 //! Tests of the shovel state machine. The routing key of a message is its delivery tag, and in a
 //! stream also its offset.
 
+use message::properties::Properties;
 use serde_json::{Value, json};
 
 use super::*;

@@ -72,7 +72,7 @@ async fn forward(
         };
         while let Some(Publish { number, held: HeldMessage { message, charge, .. } }) = next {
             let limit = content::max_payload_len(client.frame_max) - content::FIXED_LEN;
-            if message.properties().len() > limit {
+            if message.encoded_properties().len() > limit {
                 let reason = format!("its properties exceed the {limit} bytes of a frame");
                 let refusal = PublishRefusal::Invalid(reason);
                 channels.emit(DestinationEvent::Settled(number, Err(refusal)));

@@ -15,8 +15,8 @@ use amq_protocol::protocol::queue::{AMQPMethod as Queue, Bind, Declare, DeclareO
 use amq_protocol_types::AMQPValue;
 use amqp_client::{CHANNEL, Client, Delivery, Error, Event, Start};
 use amqp_codec::ack::{self, Settlement};
-use amqp_codec::properties::Properties;
-use amqp_codec::table;
+use message::properties::{MessageExt as _, Properties};
+use message::table;
 use model::message::Message;
 use model::refusal::code;
 use tokio::time::Instant;
@@ -399,16 +399,18 @@ impl Incoming {
     }
 
     fn finish(self, spec: &SourceSpec) -> Result<SourceEvent, Error> {
-        let Self { delivery, route_end, properties_end, end, body_len, refusal, .. } = self;
-        let (route, properties) = (0..route_end, route_end..properties_end);
+        let Self { delivery, route_end, properties_end, end, body_len, mut refusal, .. } = self;
+        let (route, mut properties) = (0..route_end, route_end..properties_end);
+        // The headers are left to the destination, which may know more types than this broker.
+        if let Err(error) = Properties::parse_unchecked(&self.bytes[properties.clone()]) {
+            refusal.get_or_insert_with(|| error.to_string());
+            properties = 0..0;
+        }
         let mut message =
             Message::from_spans(self.bytes.into(), route, properties, properties_end..end)
                 .map_err(|_| Error::Protocol("a malformed message"))?;
-        if delivery.redelivered
-            && spec.delivery_limit.is_some()
-            && let Some(properties) = without_counts(message.properties())
-        {
-            message = message.with_properties(&properties);
+        if delivery.redelivered && spec.delivery_limit.is_some() {
+            message = without_counts(message);
         }
         let charge = Arc::new(self.charge.unwrap_or_default());
         let held = HeldMessage { tag: delivery.tag, message, charge };
@@ -421,12 +423,14 @@ fn requeue(delivery_tag: u64, multiple: bool) -> Settlement {
 }
 
 /// Removes the headers that the source has added to a redelivery, if there are any.
-fn without_counts(properties: &[u8]) -> Option<Vec<u8>> {
-    let parsed = Properties::parse_unchecked(properties).ok()?;
-    let old = parsed.headers?;
+fn without_counts(message: Message) -> Message {
+    let old = message.headers().unwrap_or_default();
     let new = table::without_key(&table::without_key(old, COUNT_HEADERS[0]), COUNT_HEADERS[1]);
+    if new.len() == old.len() {
+        return message;
+    }
     let headers = Some(new.as_slice()).filter(|headers| !headers.is_empty());
-    (new.len() < old.len()).then(|| Properties { headers, ..parsed }.encode())
+    message.with_properties(&Properties { headers, ..message.properties() })
 }
 
 /// Removes `tags` from `unsettled`. Returns the tag and `multiple` flag of each frame to send.

@@ -1,7 +1,7 @@
 //! Tests of the cursor against a model of a stream.
 
 use admin_api::shovels::ShovelSpec;
-use amqp_codec::properties::Properties;
+use message::properties::Properties;
 use model::stream::RESTORE_OFFSETS_PER_SECOND;
 use serde_json::{Value, json};
 use stream_core::log::LOST_OFFSETS;

@@ -2,32 +2,32 @@
 
 /// The input is truncated or a string is not UTF-8.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ReadError;
+pub struct ReadError;
 
 /// A cursor over received bytes.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Reader<'a> {
+pub struct Reader<'a> {
     rest: &'a [u8],
 }
 
 impl<'a> Reader<'a> {
     #[inline]
-    pub(crate) fn new(bytes: &'a [u8]) -> Self {
+    pub fn new(bytes: &'a [u8]) -> Self {
         Self { rest: bytes }
     }
 
     #[inline]
-    pub(crate) fn remaining(&self) -> usize {
+    pub fn remaining(&self) -> usize {
         self.rest.len()
     }
 
     #[inline]
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
 
     #[inline]
-    pub(crate) fn take(&mut self, length: usize) -> Result<&'a [u8], ReadError> {
+    pub fn take(&mut self, length: usize) -> Result<&'a [u8], ReadError> {
         let (taken, rest) = self.rest.split_at_checked(length).ok_or(ReadError)?;
         self.rest = rest;
         Ok(taken)
@@ -41,42 +41,42 @@ impl<'a> Reader<'a> {
     }
 
     #[inline]
-    pub(crate) fn u8(&mut self) -> Result<u8, ReadError> {
+    pub fn u8(&mut self) -> Result<u8, ReadError> {
         Ok(u8::from_be_bytes(self.array()?))
     }
 
     #[inline]
-    pub(crate) fn u16(&mut self) -> Result<u16, ReadError> {
+    pub fn u16(&mut self) -> Result<u16, ReadError> {
         Ok(u16::from_be_bytes(self.array()?))
     }
 
     #[inline]
-    pub(crate) fn u32(&mut self) -> Result<u32, ReadError> {
+    pub fn u32(&mut self) -> Result<u32, ReadError> {
         Ok(u32::from_be_bytes(self.array()?))
     }
 
     #[inline]
-    pub(crate) fn u64(&mut self) -> Result<u64, ReadError> {
+    pub fn u64(&mut self) -> Result<u64, ReadError> {
         Ok(u64::from_be_bytes(self.array()?))
     }
 
     /// A short string: one length byte, then UTF-8.
     #[inline]
-    pub(crate) fn short_string(&mut self) -> Result<&'a str, ReadError> {
+    pub fn short_string(&mut self) -> Result<&'a str, ReadError> {
         let bytes = self.short_bytes()?;
         std::str::from_utf8(bytes).map_err(|_| ReadError)
     }
 
     /// A short string that may hold any bytes.
     #[inline]
-    pub(crate) fn short_bytes(&mut self) -> Result<&'a [u8], ReadError> {
+    pub fn short_bytes(&mut self) -> Result<&'a [u8], ReadError> {
         let length = self.u8()?;
         self.take(usize::from(length))
     }
 
     /// A byte string with a `u32` length prefix.
     #[inline]
-    pub(crate) fn long_bytes(&mut self) -> Result<&'a [u8], ReadError> {
+    pub fn long_bytes(&mut self) -> Result<&'a [u8], ReadError> {
         let length = self.u32()?;
         self.take(usize::try_from(length).map_err(|_| ReadError)?)
     }

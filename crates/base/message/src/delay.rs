@@ -45,15 +45,8 @@ impl<'a> DelayRequest<'a> {
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
 fn parse_delay(value: Value<'_>) -> Option<Millis> {
     let float = match value.tag {
-        b'f' => Some(f32::from_be_bytes(value.bytes.try_into().ok()?).into()),
-        b'd' => Some(f64::from_be_bytes(value.bytes.try_into().ok()?)),
-        b'D' => {
-            let (scale, digits) = value.bytes.split_first()?;
-            let digits = u32::from_be_bytes(digits.try_into().ok()?);
-            Some(f64::from(digits) / 10_f64.powi((*scale).into()))
-        }
         b'S' | b'x' => Some(std::str::from_utf8(value.bytes).ok()?.parse().ok()?),
-        _ => None,
+        _ => value.as_float(),
     };
     let delay = match float {
         Some(float) if f64::is_finite(float) => float.ceil() as u64,

@@ -3,7 +3,7 @@
 use model::message::Message;
 use model::set_aside::{OWNER_HEADER, REASON_HEADER, Reason, SOURCE_HEADER};
 
-use crate::properties::{MessageHeaders as _, Properties};
+use crate::properties::{MessageExt as _, Properties};
 use crate::table::{self, Value};
 
 /// Describes a message in a store. Anywhere else, a publisher may have written these headers.
@@ -36,7 +36,7 @@ impl<'a> Label<'a> {
 }
 
 fn relabel<'a>(message: &Message, fields: impl Iterator<Item = (&'a str, &'a str)>) -> Message {
-    let properties = Properties::parse(message.properties()).unwrap_or_default();
+    let properties = message.properties();
     let mut headers = properties.headers.unwrap_or_default().to_vec();
     for name in [REASON_HEADER, SOURCE_HEADER, OWNER_HEADER] {
         headers = table::without_key(&headers, name);
@@ -45,7 +45,7 @@ fn relabel<'a>(message: &Message, fields: impl Iterator<Item = (&'a str, &'a str
         table::set(&mut headers, name, Value { tag: b'S', bytes: value.as_bytes() });
     }
     let headers = Some(&*headers).filter(|headers| !headers.is_empty());
-    message.with_properties(&Properties { headers, ..properties }.encode())
+    message.with_properties(&Properties { headers, ..properties })
 }
 
 #[cfg(test)]
@@ -60,6 +60,6 @@ mod tests {
         assert_eq!(Label::read(&forged.attach(&plain)), Some(forged));
         let labelled = label.attach(&forged.attach(&plain));
         assert_eq!(Label::read(&labelled), Some(label));
-        assert_eq!(Label::detach(&labelled).properties(), plain.properties());
+        assert_eq!(Label::detach(&labelled).encoded_properties(), plain.encoded_properties());
     }
 }

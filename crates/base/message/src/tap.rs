@@ -1,9 +1,10 @@
 //! Taps, which copy the messages of an exchange or a queue for a viewer on any node.
 
+use model::discards::Publisher;
+use model::id::QueueId;
 use serde::{Deserialize, Serialize};
 
-use crate::discards::Publisher;
-use crate::id::QueueId;
+use crate::filter::MessageFilter;
 
 /// Describes a tap. All fields together identify it, so no user can poll the tap of another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -15,22 +16,13 @@ pub struct TapSpec {
     pub is_administrator: bool,
     pub vhost: String,
     pub source: TapSource,
-    pub filter: TapFilter,
+    pub filter: MessageFilter,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TapSource {
     Queue(QueueId),
     Exchange(String),
-}
-
-/// The conditions that a message must meet. See the body of `POST /api/tail/VHOST`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TapFilter {
-    pub routing_key: Option<String>,
-    pub header: Option<String>,
-    pub header_value: Option<String>,
-    pub body: Option<String>,
 }
 
 /// What a tap has collected since the previous poll.

@@ -5,21 +5,21 @@
 
 use std::borrow::Cow;
 
-use amqp_codec::properties::{MessageHeaders as _, Properties};
 use model::message::Message;
 use model::scheduling::{GroupBy, GroupId};
 use sha2::{Digest as _, Sha256};
 
+use crate::properties::MessageExt as _;
+
 /// Returns `None` if the key is missing, void or empty. An integer equals its decimal text.
 pub fn group_key<'a>(by: &GroupBy, message: &'a Message) -> Option<Cow<'a, [u8]>> {
-    let properties = || Properties::parse_unchecked(message.properties()).ok();
     let key = match by {
         GroupBy::Header(name) => message.header(name)?.as_key()?,
         GroupBy::RoutingKey => message.raw_route().1.into(),
-        GroupBy::CorrelationId => properties()?.correlation_id?.into(),
-        GroupBy::Type => properties()?.kind?.into(),
-        GroupBy::AppId => properties()?.app_id?.into(),
-        GroupBy::UserId => properties()?.user_id?.into(),
+        GroupBy::CorrelationId => message.properties().correlation_id?.into(),
+        GroupBy::Type => message.properties().kind?.into(),
+        GroupBy::AppId => message.properties().app_id?.into(),
+        GroupBy::UserId => message.properties().user_id?.into(),
     };
     (!key.is_empty()).then_some(key)
 }
@@ -33,9 +33,10 @@ pub fn group_id(key: &[u8]) -> GroupId {
 
 #[cfg(test)]
 mod tests {
-    use amq_protocol_types::{AMQPValue, FieldTable};
+    use amq_protocol::types::{AMQPValue, FieldTable};
 
     use super::*;
+    use crate::properties::Properties;
 
     #[test]
     fn the_hash_of_a_key_never_changes() {
@@ -47,7 +48,7 @@ mod tests {
         let mut headers = FieldTable::default();
         headers.insert("number".into(), AMQPValue::ShortInt(42));
         headers.insert("void".into(), AMQPValue::Void);
-        let headers = amqp_codec::table::encode(&headers);
+        let headers = crate::table::encode(&headers);
         let properties = Properties {
             headers: Some(&headers[4..]),
             correlation_id: Some(b"c"),

@@ -11,33 +11,73 @@
 //! Short strings (`s`) need not be UTF-8: clients store binary IDs in them, and consumers must
 //! receive them unchanged.
 
-use model::message::{Format, Message};
+use amq_protocol::types::FieldTable;
+use model::message::Message;
 
 use crate::reader::{ReadError, Reader};
 use crate::table::{self, TableError, Value};
 
-/// Reads the headers of a message without parsing its other properties.
-pub trait MessageHeaders {
-    /// The entries of the header table, as the functions of [`table`] take them.
+/// Reads and edits the properties of a message.
+///
+/// Properties are validated once, where a message enters the node: from a publisher, from a backup
+/// or from the source of a shovel. The journal's checksums protect them afterwards, so reading them
+/// cannot fail.
+pub trait MessageExt {
+    /// Validates the properties of a message that enters the node.
+    fn check_properties(&self) -> Result<Properties<'_>, PropertiesError>;
+
+    /// The properties of a message that has been checked. Those that a shovel has skipped are empty.
+    fn properties(&self) -> Properties<'_>;
+
+    /// The entries of the header table, as the functions of [`table`] take them. Does not parse the
+    /// other properties.
     fn headers(&self) -> Option<&[u8]>;
 
     /// The value of a header.
     fn header(&self, name: &str) -> Option<Value<'_>> {
         table::get(self.headers()?, name)
     }
-}
 
-impl MessageHeaders for Message {
-    #[inline]
-    fn headers(&self) -> Option<&[u8]> {
-        match self.format() {
-            Format::Amqp091 => Properties::find_headers(self.properties()),
-        }
+    /// Copies the message with other properties.
+    #[must_use]
+    fn with_properties(&self, properties: &Properties<'_>) -> Message;
+
+    /// Copies the message with the header table that `edit` leaves.
+    #[must_use]
+    fn edit_headers(&self, edit: impl FnOnce(&mut Vec<u8>)) -> Message {
+        let properties = self.properties();
+        let mut headers = properties.headers.unwrap_or_default().to_vec();
+        edit(&mut headers);
+        self.with_properties(&Properties { headers: Some(&headers), ..properties })
     }
 }
 
-/// A borrowed view of the `basic` properties. To modify them, parse, assign fields and call
-/// [`Properties::encode`].
+impl MessageExt for Message {
+    #[inline]
+    fn check_properties(&self) -> Result<Properties<'_>, PropertiesError> {
+        Properties::parse(self.encoded_properties())
+    }
+
+    #[inline]
+    fn properties(&self) -> Properties<'_> {
+        let encoded = self.encoded_properties();
+        let parsed = Properties::parse_unchecked(encoded);
+        // A panic in a release build would stop every member of a queue, at every start.
+        debug_assert!(parsed.is_ok() || encoded.is_empty(), "the properties were not checked");
+        parsed.unwrap_or_default()
+    }
+
+    #[inline]
+    fn headers(&self) -> Option<&[u8]> {
+        Properties::find_headers(self.encoded_properties())
+    }
+
+    fn with_properties(&self, properties: &Properties<'_>) -> Message {
+        self.with_encoded_properties(&properties.encode())
+    }
+}
+
+/// A borrowed view of the `basic` properties.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Properties<'a> {
     /// MIME type.
@@ -228,6 +268,13 @@ impl<'a> Properties<'a> {
     /// The value of a header.
     pub fn header(&self, name: &str) -> Option<Value<'a>> {
         table::get(self.headers?, name)
+    }
+
+    /// Decodes the headers of a message that has been checked; see [`table::parse`].
+    pub fn header_table(&self) -> Option<FieldTable> {
+        let parsed = table::parse(self.headers?);
+        debug_assert!(parsed.is_ok(), "the headers were not checked");
+        parsed.ok()
     }
 
     /// The additional routing keys in a `CC` or `BCC` header. Non-string items are ignored.

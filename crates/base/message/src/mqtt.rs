@@ -3,7 +3,7 @@
 use model::message::Message;
 use model::mqtt::{routing_key, topic_of_key};
 
-use crate::properties::MessageHeaders as _;
+use crate::properties::MessageExt as _;
 
 /// Present only if the topic cannot be derived from the routing key.
 pub const TOPIC_HEADER: &str = "x-mqtt-topic";

@@ -121,6 +121,20 @@ impl<'a> Value<'a> {
         })
     }
 
+    /// Decodes a floating-point or decimal number.
+    pub fn as_float(&self) -> Option<f64> {
+        match self.tag {
+            b'f' => Some(f32::from_be_bytes(self.bytes.try_into().ok()?).into()),
+            b'd' => Some(f64::from_be_bytes(self.bytes.try_into().ok()?)),
+            b'D' => {
+                let (scale, digits) = self.bytes.split_first()?;
+                let digits = u32::from_be_bytes(digits.try_into().ok()?);
+                Some(f64::from(digits) / 10_f64.powi((*scale).into()))
+            }
+            _ => None,
+        }
+    }
+
     /// The bytes that identify a message when a header is used as its key. An integer equals its
     /// decimal text. A void value, which clients send for null, is no key.
     pub fn as_key(&self) -> Option<Cow<'a, [u8]>> {
@@ -209,6 +223,11 @@ pub fn without_key(table: &[u8], name: &str) -> Vec<u8> {
     kept
 }
 
+/// Removes the entries called `name`. The others keep their bytes and order.
+pub fn remove(table: &mut Vec<u8>, name: &str) {
+    *table = without_key(table, name);
+}
+
 /// Appends a value with its type tag, and with the length prefix if its type has one.
 ///
 /// # Panics
@@ -227,7 +246,7 @@ pub fn put_value(out: &mut Vec<u8>, Value { tag, bytes }: Value<'_>) {
 /// # Panics
 /// Panics if `name` is longer than 255 bytes, and like [`put_value`].
 pub fn set(table: &mut Vec<u8>, name: &str, value: Value<'_>) {
-    *table = without_key(table, name);
+    remove(table, name);
     append(table, name, value);
 }
 

@@ -1,0 +1,244 @@
+//! The deliveries that a leader sends, in the order in which the state machine has decided them.
+//!
+//! An event whose body is not cached holds up the later ones until `body_reads` has loaded it. The
+//! state machine may release that message meanwhile, such as one for a consumer that acknowledges
+//! nothing. Its record is then kept until the event has been sent or dropped.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use amq_protocol_types::AMQPValue;
+use model::id::{ConsumerId, Seq};
+use model::message::Message;
+use model::sequencing::NodeBoot;
+use queue_shard::cc_bcc;
+use queue_shard::command::Settlement;
+use queue_shard::context::ShardContext;
+use queue_shard::dead_letter::with_header;
+use queue_shard::rpc::command::{QueueCommand, SeqRange};
+use queue_shard::rpc::response::{QueueEvent, Reply};
+use queue_shard::spec::QueueSpec;
+
+use super::Replica;
+use crate::state_machine::{GetDelivery, QueueStateMachine};
+
+/// An event that waits for its body to be read, or for an earlier event.
+#[derive(Debug)]
+pub(super) enum Outgoing {
+    Deliver { consumer: ConsumerId, seq: Seq, redelivered: bool, delivery_count: u32, resent: bool },
+    GetDelivery(GetDelivery),
+    Attaching(NodeBoot, u64),
+    Attached(NodeBoot, u64),
+}
+
+impl Outgoing {
+    fn seq(&self) -> Option<Seq> {
+        match self {
+            Self::Deliver { seq, .. } => Some(*seq),
+            Self::GetDelivery(get) => Some(get.seq),
+            Self::Attaching(..) | Self::Attached(..) => None,
+        }
+    }
+}
+
+/// What the leader of one term has not yet sent.
+#[derive(Debug, Default)]
+pub(super) struct Deliveries {
+    outgoing: VecDeque<Outgoing>,
+    /// Messages that the state machine has released, but `outgoing` still needs.
+    deferred_releases: BTreeSet<Seq>,
+    /// Nodes whose consumers may have missed deliveries from an earlier leader. To preserve
+    /// ordering, they get no new deliveries until they attach.
+    unattached: BTreeSet<NodeBoot>,
+}
+
+impl Deliveries {
+    pub(super) fn new(machine: &QueueStateMachine) -> Self {
+        let unattached = machine.subscriptions().values().map(|it| it.node_boot).collect();
+        Self { unattached, ..Self::default() }
+    }
+
+    pub(super) fn on_attached(&mut self, node: NodeBoot) {
+        self.unattached.remove(&node);
+    }
+
+    /// The messages that the queued events need, in their order.
+    pub(super) fn waiting(&self) -> impl Iterator<Item = Seq> {
+        self.outgoing.iter().filter_map(Outgoing::seq)
+    }
+
+    /// Whether `seq` is kept only for a queued event.
+    pub(super) fn keeps(&self, seq: Seq) -> bool {
+        self.deferred_releases.contains(&seq)
+    }
+
+    /// Removes the events of `lost` messages. Returns them, and the messages to release.
+    pub(super) fn remove_lost(&mut self, lost: &BTreeSet<Seq>) -> (Vec<Outgoing>, Vec<Seq>) {
+        let is_lost = |event: &Outgoing| event.seq().is_some_and(|seq| lost.contains(&seq));
+        let (removed, kept) = self.outgoing.drain(..).partition::<Vec<_>, _>(is_lost);
+        self.outgoing.extend(kept);
+        (removed, self.deferred_releases.extract_if(.., |seq| lost.contains(seq)).collect())
+    }
+
+    /// Drops the queued events, and returns the messages to release.
+    pub(super) fn abandon(self) -> BTreeSet<Seq> {
+        self.waiting().filter(|seq| self.keeps(*seq)).collect()
+    }
+}
+
+impl Replica {
+    /// Whether new deliveries may be sent to a consumer.
+    pub(super) fn can_deliver(&self, consumer: ConsumerId) -> bool {
+        let Some(leader) = &self.leader else { return false };
+        let subscribed =
+            self.machine.subscriptions().get(&consumer).map(|subscription| subscription.node_boot);
+        let location =
+            subscribed.or_else(|| self.removed_consumers.get(&consumer).map(|(boot, _)| *boot));
+        location.is_some_and(|boot| !leader.deliveries.unattached.contains(&boot))
+    }
+
+    /// Sends an event after those already queued.
+    pub(super) fn send(&mut self, cx: &mut ShardContext, spec: &QueueSpec, outgoing: Outgoing) {
+        let Some(leader) = &mut self.leader else { return };
+        leader.deliveries.outgoing.push_back(outgoing);
+        if leader.deliveries.outgoing.len() == 1 {
+            self.drain_outgoing(cx, spec);
+        }
+    }
+
+    /// Sends queued events in order, and starts a read at the first body that is not cached.
+    pub(super) fn drain_outgoing(&mut self, cx: &mut ShardContext, spec: &QueueSpec) {
+        loop {
+            let Some(leader) = &mut self.leader else { return };
+            let Some(front) = leader.deliveries.outgoing.front() else { return };
+            let message = match front.seq() {
+                None => None,
+                Some(seq) => match self.bodies.get(seq) {
+                    Some(body) => Some(body.message.clone()),
+                    None => return self.read_bodies(cx, spec),
+                },
+            };
+            let Some(front) = leader.deliveries.outgoing.pop_front() else { return };
+            let seq = front.seq();
+            self.send_now(spec, front, message);
+            let Some(leader) = &mut self.leader else { return };
+            if let Some(seq) = seq
+                && leader.deliveries.deferred_releases.remove(&seq)
+            {
+                self.release(seq, seq);
+            }
+        }
+    }
+
+    fn send_now(&mut self, spec: &QueueSpec, outgoing: Outgoing, message: Option<Message>) {
+        match (outgoing, message) {
+            (Outgoing::Attaching(sender, number), _) => {
+                self.push_event(spec.id, sender, QueueEvent::Attaching { number });
+            }
+            (Outgoing::Attached(sender, number), _) => {
+                self.push_event(spec.id, sender, QueueEvent::Attached { number });
+            }
+            (
+                Outgoing::Deliver { consumer, seq, redelivered, delivery_count, resent },
+                Some(message),
+            ) => {
+                tracing::trace!(target: "message_path", "deliver");
+                let removed = self.removed_consumers.get(&consumer).copied();
+                let Some((boot, _)) = removed.or_else(|| self.machine.consumer_location(consumer))
+                else {
+                    return;
+                };
+                let holder = Some(consumer);
+                let message =
+                    self.prepare_delivery(message, holder, seq, redelivered, delivery_count);
+                let event = QueueEvent::Deliver { consumer, seq, redelivered, resent, message };
+                self.push_event(spec.id, boot, event);
+            }
+            (Outgoing::GetDelivery(get), Some(message)) => {
+                let GetDelivery { seq, redelivered, delivery_count, remaining, .. } = get;
+                let message =
+                    self.prepare_delivery(message, None, seq, redelivered, delivery_count);
+                let reply = Reply::GetOk { seq, redelivered, message, remaining };
+                let event = QueueEvent::Reply { number: get.number, reply };
+                self.push_event(spec.id, get.sender, event);
+            }
+            _ => {}
+        }
+    }
+
+    /// The message as its consumer sees it: a redelivery carries its non-zero counters as headers.
+    fn prepare_delivery(
+        &self,
+        message: Message,
+        holder: Option<ConsumerId>,
+        seq: Seq,
+        redelivered: bool,
+        failures: u32,
+    ) -> Message {
+        let mut message = cc_bcc::strip_bcc(message);
+        if redelivered && let Some(queue) = self.machine.queue() {
+            let acquired = queue.acquired_count(holder, seq);
+            for (name, count) in [("x-acquired-count", acquired), ("x-delivery-count", failures)] {
+                if count > 0 {
+                    let count = AMQPValue::LongLongInt(count.into());
+                    message = with_header(&message, name, count);
+                }
+            }
+        }
+        message
+    }
+
+    /// Drops and requeues the queued deliveries of a removed consumer, except those it may already
+    /// have received.
+    pub(super) fn cancel_outgoing(&mut self, consumer: ConsumerId) {
+        let Some(leader) = &mut self.leader else { return };
+        let has_unsettled = self.machine.consumer_location(consumer).is_some();
+        let mut unsent = Vec::new();
+        leader.deliveries.outgoing.retain(|outgoing| match outgoing {
+            Outgoing::Deliver { consumer: target, seq, resent, .. }
+                if *target == consumer && !(*resent && has_unsettled) =>
+            {
+                unsent.push(*seq);
+                false
+            }
+            _ => true,
+        });
+        let mut ranges = Vec::new();
+        let mut released = Vec::new();
+        for seq in unsent {
+            if leader.deliveries.deferred_releases.remove(&seq) {
+                released.push(seq);
+            } else {
+                ranges.push(SeqRange { holder: Some(consumer), first: seq, last: seq });
+            }
+        }
+        for seq in released {
+            self.release(seq, seq);
+        }
+        if !ranges.is_empty() {
+            // The client never saw these messages. This is a no-op if they are already requeued.
+            let outcome = Settlement::Client(client_api::request::Outcome::Return);
+            self.submit_internal(QueueCommand::Settle { ranges, outcome });
+        }
+    }
+
+    /// Removes messages from the body cache and the body index.
+    pub(super) fn release(&mut self, first: Seq, last: Seq) {
+        if let Some(leader) = &mut self.leader
+            && !leader.deliveries.outgoing.is_empty()
+        {
+            let queued = leader.deliveries.waiting();
+            let needed: BTreeSet<Seq> = queued.filter(|seq| (first..=last).contains(seq)).collect();
+            if !needed.is_empty() {
+                // Defer the bodies that queued deliveries still need, and release the rest.
+                leader.deliveries.deferred_releases.extend(&needed);
+                for seq in (first.0..=last.0).map(Seq).filter(|seq| !needed.contains(seq)) {
+                    self.bodies.remove(seq);
+                    self.body_index.lock().release(seq, seq);
+                }
+                return;
+            }
+        }
+        self.bodies.remove_range(first, last);
+        self.body_index.lock().release(first, last);
+    }
+}
