@@ -75,7 +75,9 @@ def declare():
         channel.exchange_declare("reminders", "x-delayed-message", durable=True, arguments=delayed)
         channel.queue_bind("emails.outbound", "reminders")
         for minutes in range(1, 61):
-            properties = pika.BasicProperties(delivery_mode=2, headers={"x-delay": minutes * 60_000})
+            properties = pika.BasicProperties(
+                delivery_mode=2, headers={"x-delay": minutes * 60_000}
+            )
             channel.basic_publish("reminders", "", json.dumps(event()), properties)
     source = {"src-uri": "amqp://", "src-exchange": "shop", "src-exchange-key": "stock.*"}
     destination = {"dest-uri": "amqp://", "dest-queue": "orders.history"}

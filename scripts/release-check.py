@@ -22,11 +22,16 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 # These variables would make a check test less, or test other binaries.
-OVERRIDES = re.compile(r"MAKE.*|MFLAGS|ONLY|ARGS|CRATE|SEED|SCALE|STAGE|MINUTES|SIM_.*|LEVERET_BIN.*|E2E_BROKER_.*")
+OVERRIDES = re.compile(
+    r"MAKE.*|MFLAGS|ONLY|ARGS|CRATE|SEED|SCALE|STAGE|MINUTES|SIM_.*|LEVERET_BIN.*|E2E_BROKER_.*"
+)
 
 # A prerequisite is a command that must succeed, and the reason to report if it fails.
 AS_ROOT = ("[ $(id -u) = 0 ] && unshare --mount --net true", "needs root and namespaces")
-APT = ("apt-get --version && { [ $(id -u) = 0 ] || sudo -n true; }", "needs apt-get, and root or sudo")
+APT = (
+    "apt-get --version && { [ $(id -u) = 0 ] || sudo -n true; }",
+    "needs apt-get, and root or sudo",
+)
 DOCKER = ("docker version", "needs a Docker engine")
 REGISTRY = ("docker pull debian:bookworm-slim", "cannot pull base images")
 MICROMAMBA = ("micromamba --version", "needs micromamba")
@@ -40,7 +45,15 @@ def checks(revision):
     yield "deny", [DENY], ["cargo deny --locked check licenses bans sources"]
     yield "advisories", [DENY, ADVISORIES], ["cargo deny --locked check advisories"]
     yield "book", [], ["make book"]
-    for target in ("test", "proptest", "console-test", "build", "e2e-full", "activation-check", "api-fuzz"):
+    for target in (
+        "test",
+        "proptest",
+        "console-test",
+        "build",
+        "e2e-full",
+        "activation-check",
+        "api-fuzz",
+    ):
         yield target, [], [f"make {target}"]
     yield "examples-test", [APT], ["make examples-test"]
     yield "deb-test", [AS_ROOT], ["make deb-test"]
@@ -51,7 +64,11 @@ def checks(revision):
 
     # Each commit gets its own seeds, and the same ones when it resumes.
     first = zlib.crc32(revision.encode()) * 2000
-    yield "sim", [], [f"make sim FIRST={seed} SEEDS=100" for seed in range(first, first + 2000, 100)]
+    yield (
+        "sim",
+        [],
+        [f"make sim FIRST={seed} SEEDS=100" for seed in range(first, first + 2000, 100)],
+    )
     for target in names("tests/fuzz/Cargo.toml", r'^\[\[bin\]\]\nname = "(.*)"'):
         yield f"fuzz/{target}", [], [f"make fuzz TARGET={target} SECONDS_EACH=300"]
 
@@ -59,14 +76,24 @@ def checks(revision):
         "chaos": ([], ["make chaos"]),
         "ordinary-failures": (
             [AS_ROOT],
-            [f"make acceptance SCENARIO=ordinary-failures ARGS={args}" for args in ("", "--quarter-core")],
+            [
+                f"make acceptance SCENARIO=ordinary-failures ARGS={args}"
+                for args in ("", "--quarter-core")
+            ],
         ),
         "soak": ([], ["make acceptance SCENARIO=soak ARGS=60"]),
         "upgrade": ([], ["make upgrade-test"]),
     }
     for name in names("tests/e2e/src/bin/acceptance/main.rs", r'^ +"([a-z-]+)" =>'):
-        needs = [AS_ROOT] if name in ("resource-limits", "fill-disks", "pair-failover", "containment") else []
-        yield f"acceptance/{name}", *special.get(name, (needs, [f"make acceptance SCENARIO={name}"]))
+        needs = (
+            [AS_ROOT]
+            if name in ("resource-limits", "fill-disks", "pair-failover", "containment")
+            else []
+        )
+        yield (
+            f"acceptance/{name}",
+            *special.get(name, (needs, [f"make acceptance SCENARIO={name}"])),
+        )
 
     # Mutations come last, because they touch the sources and so invalidate every build.
     patches = sorted(path.stem for path in ROOT.glob("tests/mutations/*.patch"))
@@ -101,18 +128,24 @@ class Check:
         temporary.replace(self.file)
 
     def has_passed(self, revision):
-        return self.state.get("revision") == revision and set(self.parts) <= set(self.state["passed"])
+        return self.state.get("revision") == revision and set(self.parts) <= set(
+            self.state["passed"]
+        )
 
     def is_unavailable(self, revision):
         """Whether a prerequisite was missing on this commit. That does not excuse an earlier failure."""
         state = self.state
-        has_failed = state.get("revision") == revision and set(state["failed"]) - set(state["passed"])
+        has_failed = state.get("revision") == revision and set(state["failed"]) - set(
+            state["passed"]
+        )
         return bool(state.get("missing")) and state.get("probed") == revision and not has_failed
 
     def run(self, revision):
         with self.log.open("a") as log:
             log.write(f"\n=== {revision}, {time.ctime()}\n")
-            missing = next((reason for probe, reason in self.prerequisites if not succeeds(probe, log)), None)
+            missing = next(
+                (reason for probe, reason in self.prerequisites if not succeeds(probe, log)), None
+            )
             self.save(missing=missing, probed=revision)
             if missing:
                 return
@@ -140,9 +173,16 @@ class Check:
             result = f"not run: unfinished, {progress}"
         else:
             # A retry must not hide a flaky check.
-            result = "passed" + (f" on a retry (failures: {len(state['failed'])})" if state["failed"] else "")
+            result = "passed" + (
+                f" on a retry (failures: {len(state['failed'])})" if state["failed"] else ""
+            )
         result = "; ".join([*not_run, result if is_current else f"earlier commit: {result}"])
-        return self.name, result, "{} min {:02} s".format(*divmod(state["seconds"], 60)), state["revision"]
+        return (
+            self.name,
+            result,
+            "{} min {:02} s".format(*divmod(state["seconds"], 60)),
+            state["revision"],
+        )
 
 
 def current_revision():
@@ -155,7 +195,9 @@ def current_revision():
     if revision := os.environ.get("REVISION"):
         return revision[:8] if re.fullmatch("[0-9a-f]+", revision) else revision
     if git("status", "--porcelain"):
-        sys.exit("the work tree differs from its commit: commit the changes, or name them with REVISION")
+        sys.exit(
+            "the work tree differs from its commit: commit the changes, or name them with REVISION"
+        )
     return git("rev-parse", "HEAD")[:8]
 
 
@@ -179,12 +221,18 @@ def main(directory, table_only):
                 print(f"{time.strftime('%T')} {check.name}: {check.row(revision)[1]}", flush=True)
     except KeyboardInterrupt:
         print("\ninterrupted; run the same command to resume")
-    print_table([("Check", "Result", "Duration", "Commit"), *(check.row(revision) for check in every)])
+    print_table(
+        [("Check", "Result", "Duration", "Commit"), *(check.row(revision) for check in every)]
+    )
     passed = sum(check.has_passed(revision) for check in every)
-    print(f"\n{passed} of {len(every)} checks have passed on {revision}. The logs are in {directory}.")
+    print(
+        f"\n{passed} of {len(every)} checks have passed on {revision}. The logs are in {directory}."
+    )
     unavailable = [check for check in selected if check.is_unavailable(revision)]
     if unavailable:
-        print(f"Not run, which does not block a release: {', '.join(check.name for check in unavailable)}.")
+        print(
+            f"Not run, which does not block a release: {', '.join(check.name for check in unavailable)}."
+        )
     return all(check.has_passed(revision) or check in unavailable for check in selected)
 
 

@@ -31,7 +31,10 @@ IMAGE = os.environ.get("IMAGE", f"leveret:{VERSION}")
 NODES = "--selector=app.kubernetes.io/name=leveret"
 # The longest time without a confirm, in seconds, that is not an outage.
 MAX_PAUSE = 20
-CLIENT_ERRORS = (pika.exceptions.AMQPError, pika.adapters.utils.connection_workflow.AMQPConnectorException)
+CLIENT_ERRORS = (
+    pika.exceptions.AMQPError,
+    pika.adapters.utils.connection_workflow.AMQPConnectorException,
+)
 VALUES = {
     "image": dict(zip(("repository", "tag"), IMAGE.rsplit(":", 1))),
     "resources": {"requests": {"cpu": "50m", "memory": "256Mi"}},
@@ -50,7 +53,12 @@ OTHER_VALUES = {
     "tls": {"enabled": True, "existingSecret": "certificate", "verify": "required"},
     "image": {"pullSecrets": [{"name": "registry"}], "digest": "sha256:" + "0" * 64},
     "service": {"type": "LoadBalancer", "annotations": {"a": "b"}},
-    "ingress": {"enabled": True, "host": "mq.example.com", "className": "edge", "tlsSecret": "edge"},
+    "ingress": {
+        "enabled": True,
+        "host": "mq.example.com",
+        "className": "edge",
+        "tlsSecret": "edge",
+    },
     "serviceAccount": {"name": "default"},
     "backup": {"schedule": "0 3 * * *", "reader": True, "volume": {"emptyDir": {}}},
     "jobs": {"podLabels": {"a": "b"}, "podAnnotations": {"a": "b"}},
@@ -95,9 +103,17 @@ def upgrade(values, check=True):
 
 def follow(heading, **variables):
     """Runs the commands below a heading of the runbook, and retries only if it says "Repeat"."""
-    (section,) = (text for text in RUNBOOK.split("\n##") if text.split("\n")[0].lstrip("#0123456789. ") == heading)
+    (section,) = (
+        text
+        for text in RUNBOOK.split("\n##")
+        if text.split("\n")[0].lstrip("#0123456789. ") == heading
+    )
     script = "".join(re.findall(r"```sh\n(.*?)```", section, re.S))
-    env = {**os.environ, "CHART": str(CHART), **{name: str(value) for name, value in variables.items()}}
+    env = {
+        **os.environ,
+        "CHART": str(CHART),
+        **{name: str(value) for name, value in variables.items()},
+    }
     deadline = time.monotonic() + (120 if "Repeat " in section else 0)
     while (result := run("bash", "-euxc", script, env=env, check=False)).returncode != 0:
         assert time.monotonic() < deadline, f"{heading}:\n{result.stdout}"
@@ -110,7 +126,9 @@ def secret(key):
 
 def containers():
     """Returns the IDs of the nodes' containers, which change with every restart."""
-    return {pod["status"]["containerStatuses"][0]["containerID"] for pod in get("pods", NODES)["items"]}
+    return {
+        pod["status"]["containerStatuses"][0]["containerID"] for pod in get("pods", NODES)["items"]
+    }
 
 
 def await_cluster(size=3):
@@ -120,11 +138,16 @@ def await_cluster(size=3):
     script = f"for check in {checks}; do leveretctl $check; done; leveretctl cluster_status"
 
     def is_complete(pod):
-        running = re.findall(r"^leveret@\S+\t(\w+)", execute(pod, "sh", "-ec", script, check=False).stdout, re.M)
+        running = re.findall(
+            r"^leveret@\S+\t(\w+)", execute(pod, "sh", "-ec", script, check=False).stdout, re.M
+        )
         return running == ["true"] * size
 
     for ordinal in range(size):
-        wait_until(f"leveret-{ordinal} is one of {size} running nodes", lambda: is_complete(f"leveret-{ordinal}"))
+        wait_until(
+            f"leveret-{ordinal} is one of {size} running nodes",
+            lambda: is_complete(f"leveret-{ordinal}"),
+        )
 
 
 def connect(password):
@@ -147,7 +170,10 @@ class Publisher(threading.Thread):
 
     def __init__(self, queue_type, pod, passwords=()):
         super().__init__(daemon=True)
-        self.queue, self.passwords = f"{queue_type}-{next(self.names)}", [secret("password"), *passwords]
+        self.queue, self.passwords = (
+            f"{queue_type}-{next(self.names)}",
+            [secret("password"), *passwords],
+        )
         self.confirmed, self.returned, self.stopping = {}, 0, threading.Event()
         ctl("declare_queue", self.queue, "--type", queue_type, pod=pod)
         with connect(self.passwords[0]) as connection:
@@ -164,7 +190,9 @@ class Publisher(threading.Thread):
                     channel.confirm_delivery()
                     while not self.stopping.wait(0.02):
                         number = next(numbers)
-                        channel.basic_publish("amq.direct", self.queue, str(number), persistent, mandatory=True)
+                        channel.basic_publish(
+                            "amq.direct", self.queue, str(number), persistent, mandatory=True
+                        )
                         self.confirmed[number] = time.monotonic()
             except CLIENT_ERRORS as error:
                 self.returned += isinstance(error, pika.exceptions.UnroutableError)
@@ -181,7 +209,9 @@ class Publisher(threading.Thread):
         self.join()
 
     def longest_pause(self):
-        return max(later - earlier for earlier, later in itertools.pairwise(self.confirmed.values()))
+        return max(
+            later - earlier for earlier, later in itertools.pairwise(self.confirmed.values())
+        )
 
     def verify(self, may_be_lost=lambda confirmed_at: False):
         """Consumes and deletes the queue. It must have each confirmed message."""
@@ -196,7 +226,9 @@ class Publisher(threading.Thread):
             channel.queue_delete(self.queue)
         missing = self.confirmed.keys() - received
         lost = sorted(number for number in missing if not may_be_lost(self.confirmed[number]))
-        assert not lost, f"{self.queue} lost {len(lost)} of {len(self.confirmed)} confirmed messages: {lost[:20]}"
+        assert not lost, (
+            f"{self.queue} lost {len(lost)} of {len(self.confirmed)} confirmed messages: {lost[:20]}"
+        )
         assert not self.returned, f"{self.returned} messages for {self.queue} were unroutable"
         counts = f"{len(self.confirmed)} confirmed, {len(missing)} missing"
         print(f"  {self.queue}: {counts}, longest pause {self.longest_pause():.1f} s")
@@ -205,7 +237,9 @@ class Publisher(threading.Thread):
 @contextlib.contextmanager
 def load(home="leveret-0", home_restarts=False, passwords=()):
     """Publishes to a quorum queue and to a classic queue on `home`, and allows no loss or outage."""
-    quorum, classic = (Publisher(queue_type, home, passwords) for queue_type in ("quorum", "classic"))
+    quorum, classic = (
+        Publisher(queue_type, home, passwords) for queue_type in ("quorum", "classic")
+    )
     yield
     for publisher in (quorum, classic):
         publisher.stop()
@@ -223,14 +257,25 @@ def scrape_jobs(release="shop", **options):
     """Returns the ServiceMonitor's endpoints by job name."""
     objects = render({"metrics": {"serviceMonitor": {"enabled": True, **options}}}, release)
     (monitor,) = (item for (kind, _), item in objects.items() if kind == "ServiceMonitor")
-    return {endpoint["relabelings"][0]["replacement"]: endpoint for endpoint in monitor["spec"]["endpoints"]}
+    return {
+        endpoint["relabelings"][0]["replacement"]: endpoint
+        for endpoint in monitor["spec"]["endpoints"]
+    }
 
 
 def templates():
-    assert re.search(r'^version = "(.*)"', (REPOSITORY / "Cargo.toml").read_text(), re.M)[1] == VERSION
+    assert (
+        re.search(r'^version = "(.*)"', (REPOSITORY / "Cargo.toml").read_text(), re.M)[1] == VERSION
+    )
     run("helm", "lint", "--strict", CHART)
     for values in ({}, OTHER_VALUES, {**OTHER_VALUES, "fullnameOverride": "x" * 60}):
-        kubectl("create", "--dry-run=server", "-f", "-", input=yaml.safe_dump_all(render(values).values()))
+        kubectl(
+            "create",
+            "--dry-run=server",
+            "-f",
+            "-",
+            input=yaml.safe_dump_all(render(values).values()),
+        )
     for values in (
         {"replica": 3},
         {"replicas": 0},
@@ -239,26 +284,39 @@ def templates():
         {"maintenance": ["leveret-1"]},
         {"backup": {"schedule": "0 3 * * *"}},
     ):
-        assert helm("template", values=values, check=False).returncode != 0, f"{values} was accepted"
+        assert helm("template", values=values, check=False).returncode != 0, (
+            f"{values} was accepted"
+        )
 
     assert scrape_jobs()["shop-leveret-queues"]["basicAuth"]["password"]["name"] == "shop-leveret"
-    assert scrape_jobs(existingSecret="own")["shop-leveret-queues"]["basicAuth"]["username"]["name"] == "own"
+    assert (
+        scrape_jobs(existingSecret="own")["shop-leveret-queues"]["basicAuth"]["username"]["name"]
+        == "own"
+    )
     assert '"[::]:25672"' in helm("template", values={"ipFamily": "IPv6"}).stdout
 
     objects = render(OTHER_VALUES)
-    assert [port["port"] for port in objects["Service", "shop-broker"]["spec"]["ports"]] == [5671, 15671]
+    assert [port["port"] for port in objects["Service", "shop-broker"]["spec"]["ports"]] == [
+        5671,
+        15671,
+    ]
     pod = objects["StatefulSet", "shop-broker"]["spec"]["template"]["spec"]
     names = [container["name"] for container in pod["initContainers"] + pod["containers"]]
     assert names == ["before", "leveret", "beside"]
     assert pod["containers"][0]["image"].endswith("@" + OTHER_VALUES["image"]["digest"])
 
-    selectors = set(re.findall(r'job=~"(.*?)"', (REPOSITORY / "config/monitoring/alerts.yml").read_text()))
+    selectors = set(
+        re.findall(r'job=~"(.*?)"', (REPOSITORY / "config/monitoring/alerts.yml").read_text())
+    )
     assert selectors
     seen = set()
     for release in ("leveret", "shop", "leveret-shop", "leveret-queues"):
         jobs = scrape_jobs(release)
         for selector in selectors:
-            assert sum(bool(re.fullmatch(selector, job)) for job in jobs) == 1, (selector, list(jobs))
+            assert sum(bool(re.fullmatch(selector, job)) for job in jobs) == 1, (
+                selector,
+                list(jobs),
+            )
         assert seen.isdisjoint(jobs), "two releases share a job"
         seen.update(jobs)
     assert list(scrape_jobs(perQueue=False)) == ["shop-leveret"]
@@ -293,8 +351,14 @@ def growth():
         assert "imported" in ctl("list_vhosts").stdout
         endpoint = scrape_jobs()["shop-leveret-queues"]
         query = "&".join(f"family={family}" for family in endpoint["params"]["family"])
-        urls = [f"http://leveret-{ordinal}.leveret-nodes:15692{endpoint['path']}?{query}" for ordinal in range(3)]
-        assert "rabbitmq_detailed_queue_messages_ready{" in execute("relay", "busybox", "wget", "-qO-", *urls).stdout
+        urls = [
+            f"http://leveret-{ordinal}.leveret-nodes:15692{endpoint['path']}?{query}"
+            for ordinal in range(3)
+        ]
+        assert (
+            "rabbitmq_detailed_queue_messages_ready{"
+            in execute("relay", "busybox", "wget", "-qO-", *urls).stdout
+        )
 
 
 def assert_refused(result, reason):
@@ -317,10 +381,18 @@ def refusals():
     before = containers()
     with load():
         assert_refused(upgrade({"config": {"limits.conections": 1000}}, check=False), "unknown key")
-        assert_refused(upgrade({"definitions": {"inline": {"queues": "none"}}}, check=False), "definitions.json")
+        assert_refused(
+            upgrade({"definitions": {"inline": {"queues": "none"}}}, check=False),
+            "definitions.json",
+        )
         assert_refused(upgrade({"replicas": 2}, check=False), "leveret-2 is a member")
-        assert_refused(upgrade({"replicas": 2, "jobs": {"url": "http://leveret:5672"}}, check=False), "cannot tell")
-        assert_refused(upgrade({"persistence": {"size": "99Gi"}}, check=False), "Enlarge the volumes")
+        assert_refused(
+            upgrade({"replicas": 2, "jobs": {"url": "http://leveret:5672"}}, check=False),
+            "cannot tell",
+        )
+        assert_refused(
+            upgrade({"persistence": {"size": "99Gi"}}, check=False), "Enlarge the volumes"
+        )
         upgrade({})
     assert containers() == before
 
@@ -328,12 +400,26 @@ def refusals():
 def rollback():
     """A bad configuration that bypasses the check reaches only one pod."""
     with load(home_restarts=True):
-        helm("upgrade", "--reuse-values", "--no-hooks", values={"config": {"limits.conections": 1000}})
-        wait_until("leveret-2 fails", lambda: "unknown key" in kubectl("logs", "leveret-2", check=False))
+        helm(
+            "upgrade",
+            "--reuse-values",
+            "--no-hooks",
+            values={"config": {"limits.conections": 1000}},
+        )
+        wait_until(
+            "leveret-2 fails", lambda: "unknown key" in kubectl("logs", "leveret-2", check=False)
+        )
         assert "conections" not in execute("leveret-0", "cat", "/etc/leveret/leveret.toml").stdout
         execute("leveret-0", "sh", "-c", "kill 1")
-        kubectl("wait", "pod/leveret-0", "--for=jsonpath={.status.containerStatuses[0].restartCount}=1", "--timeout=2m")
-        wait_until("leveret-0 runs again", lambda: ctl("check_running", check=False).returncode == 0)
+        kubectl(
+            "wait",
+            "pod/leveret-0",
+            "--for=jsonpath={.status.containerStatuses[0].restartCount}=1",
+            "--timeout=2m",
+        )
+        wait_until(
+            "leveret-0 runs again", lambda: ctl("check_running", check=False).returncode == 0
+        )
         run("helm", "rollback", "leveret")
         await_cluster()
 
@@ -353,10 +439,19 @@ def volumes():
     def resize():
         """Reports the new size, as a driver would, for volumes that were not provisioned by one."""
         for claim in get("pvc", NODES)["items"]:
-            if get("storageclass", claim["spec"]["storageClassName"])["provisioner"] == "kubernetes.io/no-provisioner":
+            if (
+                get("storageclass", claim["spec"]["storageClassName"])["provisioner"]
+                == "kubernetes.io/no-provisioner"
+            ):
                 name = "pvc/" + claim["metadata"]["name"]
                 kubectl("wait", name, "--for=jsonpath={.spec.resources.requests.storage}=11Gi")
-                kubectl("patch", name, "--subresource=status", "--patch", "status: {capacity: {storage: 11Gi}}")
+                kubectl(
+                    "patch",
+                    name,
+                    "--subresource=status",
+                    "--patch",
+                    "status: {capacity: {storage: 11Gi}}",
+                )
 
     before = containers()
     with load():
@@ -388,7 +483,10 @@ def rotation():
         assert_rollback_refused(earlier, "replace the cluster secret")
     assert secret("cluster-secret") != old
     for ordinal in range(3):
-        assert old not in execute(f"leveret-{ordinal}", "sh", "-c", "env; cat /etc/leveret-auth/*").stdout
+        assert (
+            old
+            not in execute(f"leveret-{ordinal}", "sh", "-c", "env; cat /etc/leveret-auth/*").stdout
+        )
 
 
 def maintenance():
@@ -396,7 +494,9 @@ def maintenance():
         before = containers()
         follow("Start maintenance", ORDINAL=1)
         follow("Work in the pod", ORDINAL=1)
-        kubectl("wait", "pod/leveret-1", "--for=jsonpath={.status.containerStatuses[0].started}=true")
+        kubectl(
+            "wait", "pod/leveret-1", "--for=jsonpath={.status.containerStatuses[0].started}=true"
+        )
         # This command needs the lock that a running node holds.
         execute("leveret-1", "leveret", "reincarnate", "/var/lib/leveret/data", "--force")
         follow("End maintenance", ORDINAL=1)
@@ -406,7 +506,11 @@ def maintenance():
 
 def backup():
     def succeeded():
-        return [job["metadata"]["name"] for job in get("jobs")["items"] if job["status"].get("succeeded")]
+        return [
+            job["metadata"]["name"]
+            for job in get("jobs")["items"]
+            if job["status"].get("succeeded")
+        ]
 
     publishers = [Publisher(queue_type, "leveret-1") for queue_type in ("quorum", "classic")]
     upgrade({"backup": {"schedule": "* * * * *"}})
@@ -423,9 +527,15 @@ def backup():
     _, file = re.findall(r"^leveret_\w+\.backup$", follow("List the backups"), re.M)
     follow("Restore the file", FILE=file)
     # The file is named after the second in which its backup began.
-    began = datetime.strptime(file, "leveret_%Y%m%dT%H%M%S%z.backup").timestamp() - time.time() + time.monotonic()
+    began = (
+        datetime.strptime(file, "leveret_%Y%m%dT%H%M%S%z.backup").timestamp()
+        - time.time()
+        + time.monotonic()
+    )
     for publisher in publishers:
-        publisher.confirmed = {number: at for number, at in publisher.confirmed.items() if at < began}
+        publisher.confirmed = {
+            number: at for number, at in publisher.confirmed.items() if at < began
+        }
         publisher.verify()
 
 
@@ -437,7 +547,9 @@ def recovery():
     kubectl("delete", "pod", *others, "--grace-period=1")
     ended = time.monotonic()
     doctor = ("doctor", "--formatter=json")
-    wait_until("doctor names a wiped node", lambda: "node_wiped" in ctl(*doctor, check=False).stdout)
+    wait_until(
+        "doctor names a wiped node", lambda: "node_wiped" in ctl(*doctor, check=False).stdout
+    )
     variables = {"SURVIVOR": "leveret-0", "OTHERS": " ".join(others)}
     follow("Stop all nodes", **variables)
     follow("Preview the recovery", **variables)
@@ -456,7 +568,9 @@ def recovery():
 def namespace():
     """Yields a local port that leads to the release's service. Prints diagnostics on failure."""
     name = "chart-test-" + secrets.token_hex(3)
-    os.environ["KUBECONFIG"] = str(write(work / "kubeconfig", kubectl("config", "view", "--minify", "--flatten")))
+    os.environ["KUBECONFIG"] = str(
+        write(work / "kubeconfig", kubectl("config", "view", "--minify", "--flatten"))
+    )
     (work / "kubeconfig").chmod(0o600)
     kubectl("config", "set-context", "--current", "--namespace", name)
     kubectl("create", "namespace", name)
@@ -469,7 +583,12 @@ def namespace():
         files = [f"--from-file={key}={work / key[-3:]}" for key in ("tls.key", "tls.crt", "ca.crt")]
         kubectl("create", "secret", "generic", "certificate", *files)
         claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
-        claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "backups"}, "spec": claim}
+        claim = {
+            "apiVersion": "v1",
+            "kind": "PersistentVolumeClaim",
+            "metadata": {"name": "backups"},
+            "spec": claim,
+        }
         kubectl("create", "-f", "-", input=json.dumps(claim))
         # A forwarded port ends with its pod, so a relay takes each connection on to the service.
         relay = "busybox nc -ll -p 5672 -e busybox nc leveret 5672"
@@ -480,17 +599,39 @@ def namespace():
             local = unused.getsockname()[1]
         # kubectl exits whenever a forwarded connection is reset.
         loop = f"trap 'kill $!; exit' TERM; while :; do kubectl port-forward relay {local}:5672 & wait; done"
-        forward = subprocess.Popen(["sh", "-c", loop], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        forward = subprocess.Popen(
+            ["sh", "-c", loop], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+        )
         cleanup.callback(forward.terminate)
         try:
             yield local
         except Exception:
             print(kubectl("get", "pods,pvc"))
-            print(kubectl("logs", "--selector=app.kubernetes.io/instance", "--prefix", "--ignore-errors", check=False))
+            print(
+                kubectl(
+                    "logs",
+                    "--selector=app.kubernetes.io/instance",
+                    "--prefix",
+                    "--ignore-errors",
+                    check=False,
+                )
+            )
             raise
 
 
-STEPS = (templates, growth, refusals, rollback, scale, volumes, password, rotation, maintenance, backup, recovery)
+STEPS = (
+    templates,
+    growth,
+    refusals,
+    rollback,
+    scale,
+    volumes,
+    password,
+    rotation,
+    maintenance,
+    backup,
+    recovery,
+)
 selected = [step for step in STEPS if step.__name__ in sys.argv[1:] or not sys.argv[1:]]
 if len(selected) < len(sys.argv[1:]):
     sys.exit("unknown step; choose from: " + " ".join(step.__name__ for step in STEPS))

@@ -39,6 +39,16 @@ def definitions(login):
     return {
         "vhosts": [{"name": "/"}],
         "users": [{"name": user, "password": password, "tags": ["administrator"]}],
-        "permissions": [{"user": user, "vhost": "/", "configure": ".*", "write": ".*", "read": ".*"}],
-        "queues": [{"name": "imported", "vhost": "/", "durable": True, "auto_delete": False, "arguments": {}}],
+        "permissions": [
+            {"user": user, "vhost": "/", "configure": ".*", "write": ".*", "read": ".*"}
+        ],
+        "queues": [
+            {
+                "name": "imported",
+                "vhost": "/",
+                "durable": True,
+                "auto_delete": False,
+                "arguments": {},
+            }
+        ],
     }

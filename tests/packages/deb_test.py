@@ -9,7 +9,16 @@ import subprocess
 from pathlib import Path
 
 from common import REPOSITORY, TIMEOUT, run, wait_until
-from sandbox import BINARIES, PATH, can_log_in, debian_root, expect_message, http_user, publish, workspace
+from sandbox import (
+    BINARIES,
+    PATH,
+    can_log_in,
+    debian_root,
+    expect_message,
+    http_user,
+    publish,
+    workspace,
+)
 
 # The address of the bridge, so that the node sees a remote client.
 ADDRESS = "192.0.2.1"
@@ -23,10 +32,20 @@ FILES = """
 
 def create_cgroups():
     """Creates a child of the test's cgroup in each hierarchy that systemd-nspawn reorganises."""
-    own = dict(line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines())
+    own = dict(
+        line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines()
+    )
     mounts = {"": "", "unified": "", "systemd": "name=systemd"}
-    parents = [Path("/sys/fs/cgroup", mount, own[key].lstrip("/")) for mount, key in mounts.items() if key in own]
-    groups = [parent / f"leveret-test-{os.getpid()}" for parent in parents if (parent / "cgroup.procs").exists()]
+    parents = [
+        Path("/sys/fs/cgroup", mount, own[key].lstrip("/"))
+        for mount, key in mounts.items()
+        if key in own
+    ]
+    groups = [
+        parent / f"leveret-test-{os.getpid()}"
+        for parent in parents
+        if (parent / "cgroup.procs").exists()
+    ]
     for group in groups:
         group.mkdir()
     return groups
@@ -37,7 +56,17 @@ def boot(root):
     """Yields a function that runs a command in the booted root. Prints the journal on failure."""
 
     def shell(*command, check=True):
-        return run("nsenter", "--all", "--target", init(), "env", "-i", f"PATH={PATH}", *command, check=check)
+        return run(
+            "nsenter",
+            "--all",
+            "--target",
+            init(),
+            "env",
+            "-i",
+            f"PATH={PATH}",
+            *command,
+            check=check,
+        )
 
     def init():
         assert nspawn.poll() is None, f"systemd-nspawn exited:\n{console.read_text()}"
@@ -54,7 +83,9 @@ def boot(root):
     options = "--boot --register=no --keep-unit --console=read-only --link-journal=no --resolv-conf=off".split()
     with console.open("w") as log:
         command = ["systemd-nspawn", "--directory", root, *options]
-        nspawn = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, preexec_fn=join_cgroups)
+        nspawn = subprocess.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, preexec_fn=join_cgroups
+        )
     try:
         wait_until("systemd has booted", lambda: init() and has_booted())
         yield shell
@@ -94,7 +125,9 @@ with workspace() as work, boot(root := debian_root(work)) as shell:
     assert not findings, findings
     shell("systemd-analyze", "security", "--offline=yes", "--threshold=20", "leveret.service")
     status = shell("cat", f"/proc/{unit('MainPID')}/status").stdout
-    assert "NoNewPrivs:\t1" in status and f"CapBnd:\t{0:016}" in status and "Uid:\t0\t" not in status, status
+    assert (
+        "NoNewPrivs:\t1" in status and f"CapBnd:\t{0:016}" in status and "Uid:\t0\t" not in status
+    ), status
 
     print("serve and reload")
     shell("leveretctl", "add_user", *ADMIN)
@@ -113,7 +146,10 @@ with workspace() as work, boot(root := debian_root(work)) as shell:
 
     print("a killed node is restarted")
     shell("systemctl", "kill", "--signal=KILL", "leveret")
-    wait_until("the node has restarted", lambda: unit("NRestarts") == "1" and unit("ActiveState") == "active")
+    wait_until(
+        "the node has restarted",
+        lambda: unit("NRestarts") == "1" and unit("ActiveState") == "active",
+    )
 
     print("invalid configuration fails a reload, and causes no restart loop")
     config.write_text(edited + "no_such_key = 1\n")

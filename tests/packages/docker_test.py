@@ -46,7 +46,18 @@ def perf(address, login, *options, check=True):
 
 def publish(address, login, count=1, queue_type="classic"):
     arguments = json.dumps({"x-queue-type": queue_type})
-    perf(address, login, "--queue-args", arguments, "--consumers", 0, "--confirms", 1000, "--messages", count)
+    perf(
+        address,
+        login,
+        "--queue-args",
+        arguments,
+        "--consumers",
+        0,
+        "--confirms",
+        1000,
+        "--messages",
+        count,
+    )
 
 
 def is_refused(address, login):
@@ -55,7 +66,11 @@ def is_refused(address, login):
 
 def check_http_login(address, login):
     user, password = login
-    env = [f"--env=LEVERET_URL=http://{address}", f"--env=LEVERET_USER={user}", f"--env=LEVERET_PASSWORD={password}"]
+    env = [
+        f"--env=LEVERET_URL=http://{address}",
+        f"--env=LEVERET_USER={user}",
+        f"--env=LEVERET_PASSWORD={password}",
+    ]
     assert user in run_client(*env, IMAGE, "leveretctl", "list_users").stdout
 
 
@@ -87,7 +102,9 @@ class Container:
         return self
 
     def await_health(self, status):
-        wait_until(f"the container is {status}", lambda: self.inspect(".State.Health.Status") == status)
+        wait_until(
+            f"the container is {status}", lambda: self.inspect(".State.Health.Status") == status
+        )
 
     def await_messages(self, count):
         def has_messages():
@@ -105,7 +122,9 @@ def create(*options, command=(), env=None, mounts=None):
     """Starts a container with a read-only root. `mounts` maps its paths to volumes or local paths."""
     options += tuple(f"--env={name}={value}" for name, value in (env or {}).items())
     options += tuple(f"--volume={source}:{target}" for target, source in (mounts or {}).items())
-    return Container(docker("run", "--detach", "--read-only", "--label", NAME, *options, IMAGE, *command))
+    return Container(
+        docker("run", "--detach", "--read-only", "--label", NAME, *options, IMAGE, *command)
+    )
 
 
 def check_persistence(login, *options, **service):
@@ -129,8 +148,12 @@ def typical_rabbitmq_service(work):
         **volume,
         "/etc/rabbitmq/rabbitmq.conf": write(work / "rabbitmq.conf", config),
         "/etc/rabbitmq/conf.d/20-limits.conf": write(work / "limits.conf", "channel_max = 99\n"),
-        "/etc/rabbitmq/definitions.json": write(work / "definitions.json", json.dumps(definitions(IMPORTED))),
-        "/etc/rabbitmq/enabled_plugins": write(work / "plugins", "[rabbitmq_management,rabbitmq_mqtt,rabbitmq_top].\n"),
+        "/etc/rabbitmq/definitions.json": write(
+            work / "definitions.json", json.dumps(definitions(IMPORTED))
+        ),
+        "/etc/rabbitmq/enabled_plugins": write(
+            work / "plugins", "[rabbitmq_management,rabbitmq_mqtt,rabbitmq_top].\n"
+        ),
     }
     env = {**ADMIN_ENV, "RABBITMQ_ERLANG_COOKIE": "unused"}
     node = check_persistence(ADMIN, command=["rabbitmq-server"], env=env, mounts=mounts)
@@ -155,7 +178,10 @@ def typical_rabbitmq_service(work):
     log = node.log()
     assert re.findall(r"enables (rabbitmq_\w+)", log) == ["rabbitmq_top"]
     assert "mnesia is not read" in log and GUEST_WARNING not in log and ADMIN[1] not in log
-    assert node.exec("sh", "-c", f"stat -c %u {rabbitmq_data}/*; cat {rabbitmq_data}/*").stdout == "0\nschema\n"
+    assert (
+        node.exec("sh", "-c", f"stat -c %u {rabbitmq_data}/*; cat {rabbitmq_data}/*").stdout
+        == "0\nschema\n"
+    )
 
 
 def arbitrary_user_without_capabilities(_work):
@@ -178,19 +204,25 @@ def volume_at_node_directory(_work):
 
 
 def volume_named_by_a_variable(_work):
-    node = check_persistence(GUEST, env={**GUEST_ENV, "RABBITMQ_MNESIA_BASE": "/data"}, mounts={"/data": NAME})
+    node = check_persistence(
+        GUEST, env={**GUEST_ENV, "RABBITMQ_MNESIA_BASE": "/data"}, mounts={"/data": NAME}
+    )
     assert "data_dir=/data/leveret" in node.log()
 
 
 def volume_below_the_directory_named_by_a_variable(_work):
-    check_persistence(GUEST, env={**GUEST_ENV, "RABBITMQ_MNESIA_BASE": "/data"}, mounts={"/data/rabbit@mq": NAME})
+    check_persistence(
+        GUEST, env={**GUEST_ENV, "RABBITMQ_MNESIA_BASE": "/data"}, mounts={"/data/rabbit@mq": NAME}
+    )
 
 
 def volume_named_in_a_file(work):
     # The unused TLS files fail `config check`, but not the start.
     text = "data_dir = /data/mq\nssl_options.certfile = /missing\nssl_options.keyfile = /missing\n"
     config = write(work / "rabbitmq.conf", text)
-    check_persistence(GUEST, env=GUEST_ENV, mounts={"/data": NAME, "/etc/rabbitmq/rabbitmq.conf": config})
+    check_persistence(
+        GUEST, env=GUEST_ENV, mounts={"/data": NAME, "/etc/rabbitmq/rabbitmq.conf": config}
+    )
 
 
 def environment_file_with_a_data_directory_is_refused(work):
@@ -200,7 +232,10 @@ def environment_file_with_a_data_directory_is_refused(work):
 
 
 def remote_guest_needs_an_explicit_password(_work):
-    assert GUEST_WARNING not in check_persistence(GUEST, env=GUEST_ENV, mounts={"/var/lib/leveret": NAME}).log()
+    assert (
+        GUEST_WARNING
+        not in check_persistence(GUEST, env=GUEST_ENV, mounts={"/var/lib/leveret": NAME}).log()
+    )
     node = create().await_startup()
     assert is_refused(node.address(), GUEST) and GUEST_WARNING in node.log()
 
@@ -273,10 +308,15 @@ def compose_cluster_survives_a_failover_and_a_restart(_work):
     with Compose("cluster.yaml") as compose:
 
         def start_all():
-            return {name: node.await_startup() for name, node in zip(addresses, compose.up(*addresses))}
+            return {
+                name: node.await_startup() for name, node in zip(addresses, compose.up(*addresses))
+            }
 
         (first,) = compose.up("a")
-        wait_until("the node answers", lambda: first.exec("leveretctl", "ping", check=False).returncode == 0)
+        wait_until(
+            "the node answers",
+            lambda: first.exec("leveretctl", "ping", check=False).returncode == 0,
+        )
         assert STARTED not in first.log(), "a node without a cluster cannot serve clients"
         nodes = start_all()
         publish(addresses["a"], ADMIN, 20_000, "quorum")
@@ -300,7 +340,10 @@ def compose_cluster_survives_a_failover_and_a_restart(_work):
 def find_compose():
     if run("docker", "compose", "version", check=False).returncode == 0:
         return ["docker", "compose"]
-    return [shutil.which("docker-compose") or sys.exit("Docker Compose is missing: install it, then try again")]
+    return [
+        shutil.which("docker-compose")
+        or sys.exit("Docker Compose is missing: install it, then try again")
+    ]
 
 
 def entry_script_prepares_a_detached_node(_work):
@@ -329,9 +372,21 @@ def entry_script_prepares_a_detached_node(_work):
 
 
 def testcontainers_starts_the_image(work):
-    run("npm", "install", "--prefix", work, "--ignore-scripts", "@testcontainers/rabbitmq@10.28.0", "amqplib@0.10.9")
+    run(
+        "npm",
+        "install",
+        "--prefix",
+        work,
+        "--ignore-scripts",
+        "@testcontainers/rabbitmq@10.28.0",
+        "amqplib@0.10.9",
+    )
     engine = docker("context", "inspect", "--format", "{{.Endpoints.docker.Host}}")
-    env = [f"DOCKER_HOST={os.environ.get('DOCKER_HOST', engine)}", f"NODE_PATH={work}/node_modules", f"TMPDIR={work}"]
+    env = [
+        f"DOCKER_HOST={os.environ.get('DOCKER_HOST', engine)}",
+        f"NODE_PATH={work}/node_modules",
+        f"TMPDIR={work}",
+    ]
     # The reaper is an image from a registry, and `run_test` removes the containers anyway.
     env += ["TESTCONTAINERS_RYUK_DISABLED=true", "TESTCONTAINERS_HOST_OVERRIDE=127.0.0.1"]
     # This machine's Node.js runs in the engine's network, where the ports are published.
@@ -351,7 +406,11 @@ def run_test(test):
             test(Path(work))
         except Exception:
             for container in containers():
-                print(f"--- log of {container}", run("docker", "logs", "--tail=30", container).stdout, sep="\n")
+                print(
+                    f"--- log of {container}",
+                    run("docker", "logs", "--tail=30", container).stdout,
+                    sep="\n",
+                )
             raise
         finally:
             for container in containers():

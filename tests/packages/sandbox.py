@@ -54,7 +54,9 @@ def http_user(host, login):
     """Logs in to the HTTP API and returns the user name that it reports."""
     headers = {"Authorization": "Basic " + base64.b64encode(":".join(login).encode()).decode()}
     request = urllib.request.Request(f"http://{host}:15672/api/whoami", headers=headers)
-    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=30) as response:
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(
+        request, timeout=30
+    ) as response:
         return json.load(response)["name"]
 
 

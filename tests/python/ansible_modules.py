@@ -44,7 +44,9 @@ def run(module, arguments):
     """Returns whether the module reports a change."""
     path = f"ansible_collections.community.rabbitmq.plugins.modules.rabbitmq_{module}"
     request = json.dumps({"ANSIBLE_MODULE_ARGS": arguments})
-    done = subprocess.run([sys.executable, "-m", path], input=request, capture_output=True, text=True)
+    done = subprocess.run(
+        [sys.executable, "-m", path], input=request, capture_output=True, text=True
+    )
     assert done.returncode == 0, (module, arguments, done.stdout, done.stderr)
     return json.loads(done.stdout)["changed"]
 

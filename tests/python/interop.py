@@ -126,18 +126,28 @@ def queues(connection):
     channel.queue_declare("bounded", durable=True, arguments={"x-max-length-bytes": 10})
     for n in range(4):
         channel.basic_publish("", "bounded", b"%d----" % n, PERSISTENT)
-    wait_for("two remaining messages", lambda: channel.queue_declare("bounded", passive=True).method.message_count == 2)
+    wait_for(
+        "two remaining messages",
+        lambda: channel.queue_declare("bounded", passive=True).method.message_count == 2,
+    )
     assert channel.queue_purge("bounded").method.message_count == 2
     assert channel.queue_delete("bounded").method.message_count == 0
     expect_close(404, lambda: channel.queue_declare("bounded", passive=True))
     channel = connection.channel()
-    text = expect_close(406, lambda: channel.queue_declare("dead", durable=True, arguments={"x-max-length": 5}))
+    text = expect_close(
+        406, lambda: channel.queue_declare("dead", durable=True, arguments={"x-max-length": 5})
+    )
     assert "inequivalent arg 'x-max-length'" in text, text
     channel = connection.channel()
     channel.queue_declare("auto", durable=True, auto_delete=True)
     tag = channel.basic_consume("auto", lambda *_: None)
     channel.basic_cancel(tag)
-    expect_close(404, lambda: wait_for("queue deletion", lambda: channel.queue_declare("auto", passive=True) and None))
+    expect_close(
+        404,
+        lambda: wait_for(
+            "queue deletion", lambda: channel.queue_declare("auto", passive=True) and None
+        ),
+    )
     if IS_LEVERET:
         channel = connection.channel()
         channel.queue_declare("transient")
@@ -149,7 +159,10 @@ def routing(connection):
     channel = connection.channel()
     for name, kind in [("front", "topic"), ("middle", "headers"), ("back", "fanout")]:
         channel.exchange_declare(
-            name, kind, durable=True, arguments={"alternate-exchange": "back"} if name == "front" else None
+            name,
+            kind,
+            durable=True,
+            arguments={"alternate-exchange": "back"} if name == "front" else None,
         )
     channel.queue_declare("matched", durable=True)
     channel.queue_declare("fallback", durable=True)
@@ -161,7 +174,10 @@ def routing(connection):
     assert get_message(channel, "matched")[2] == b"headers"
     assert get_message(channel, "fallback")[2] == b"alternate"
     channel.basic_publish(
-        "", "matched", b"copies", pika.BasicProperties(headers={"CC": ["fallback"], "BCC": ["fallback"]})
+        "",
+        "matched",
+        b"copies",
+        pika.BasicProperties(headers={"CC": ["fallback"], "BCC": ["fallback"]}),
     )
     method, properties, _ = get_message(channel, "fallback")
     assert properties.headers == {"CC": ["fallback"]}, properties.headers
@@ -221,13 +237,21 @@ def cancel_notify(connection):
 
 def single_active_consumer(connection):
     channel = connection.channel()
-    channel.queue_declare("single-active", durable=True, arguments={"x-single-active-consumer": True})
+    channel.queue_declare(
+        "single-active", durable=True, arguments={"x-single-active-consumer": True}
+    )
     seen = []
     channel.basic_consume(
-        "single-active", lambda _, method, *rest: seen.append(method.consumer_tag), consumer_tag="first", auto_ack=True
+        "single-active",
+        lambda _, method, *rest: seen.append(method.consumer_tag),
+        consumer_tag="first",
+        auto_ack=True,
     )
     channel.basic_consume(
-        "single-active", lambda _, method, *rest: seen.append(method.consumer_tag), consumer_tag="second", auto_ack=True
+        "single-active",
+        lambda _, method, *rest: seen.append(method.consumer_tag),
+        consumer_tag="second",
+        auto_ack=True,
     )
     for _ in range(3):
         channel.basic_publish("", "single-active", b"m", PERSISTENT)

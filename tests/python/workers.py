@@ -29,7 +29,9 @@ def examples(language):
 
 def build_worker(language, directory):
     """Returns the command that runs the worker in `directory`."""
-    name = {"python": "worker.py", "js": "worker.mjs", "java": "Worker.java", "go": "worker.go"}[language]
+    name = {"python": "worker.py", "js": "worker.mjs", "java": "Worker.java", "go": "worker.go"}[
+        language
+    ]
     (directory / name).write_text(examples(language)[-1])
     if language == "python":
         return [sys.executable, name]
@@ -49,7 +51,9 @@ def build_worker(language, directory):
 
 def free_ports(count):
     with contextlib.ExitStack() as stack:
-        listeners = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
+        listeners = [
+            stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)
+        ]
         return [listener.getsockname()[1] for listener in listeners]
 
 
@@ -74,22 +78,30 @@ def check_worker(binary, language, ports, directory, cleanup):
 
     def start(command, log_path):
         with log_path.open("a") as log:
-            process = subprocess.Popen(command, cwd=directory, env=environment, stdout=log, stderr=log)
+            process = subprocess.Popen(
+                command, cwd=directory, env=environment, stdout=log, stderr=log
+            )
         cleanup.callback(process.wait)
         cleanup.callback(process.kill)
         return process
 
     def request_queue(method):
         headers = {"Authorization": "Basic " + base64.b64encode(b"guest:guest").decode()}
-        request = urllib.request.Request(f"http://{http}/api/queues/%2F/tasks", headers=headers, method=method)
-        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=10) as response:
+        request = urllib.request.Request(
+            f"http://{http}/api/queues/%2F/tasks", headers=headers, method=method
+        )
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(
+            request, timeout=10
+        ) as response:
             return json.loads(response.read() or "{}")
 
     def check_processes(task):
         wait_until("the worker consumes", lambda: request_queue("GET").get("consumers") == 1)
         publisher = [sys.executable, "-c", examples("python")[0], task]
         subprocess.run(publisher, env=environment, check=True, timeout=TIMEOUT_SECONDS)
-        wait_until(f"the worker prints {task!r}", lambda: task in worker_log.read_text().splitlines())
+        wait_until(
+            f"the worker prints {task!r}", lambda: task in worker_log.read_text().splitlines()
+        )
         wait_until(f"{task!r} is acknowledged", lambda: request_queue("GET").get("messages") == 0)
 
     start(build_worker(language, directory), worker_log)
@@ -107,9 +119,14 @@ def check_worker(binary, language, ports, directory, cleanup):
 
 
 def main(binary, language, *ports):
-    with tempfile.TemporaryDirectory(prefix="leveret-workers-") as name, contextlib.ExitStack() as cleanup:
+    with (
+        tempfile.TemporaryDirectory(prefix="leveret-workers-") as name,
+        contextlib.ExitStack() as cleanup,
+    ):
         try:
-            check_worker(os.path.abspath(binary), language, ports or free_ports(3), Path(name), cleanup)
+            check_worker(
+                os.path.abspath(binary), language, ports or free_ports(3), Path(name), cleanup
+            )
         except Exception:
             for log in Path(name).glob("*.log"):
                 print(f"--- {log.name} ---\n{log.read_text()}", file=sys.stderr)
