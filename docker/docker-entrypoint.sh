@@ -87,7 +87,7 @@ check_rabbitmq_environment_file() {
 
 warn_about_rabbitmq_files() {
   for directory in /var/lib/rabbitmq/mnesia/*@*; do
-    [ -d "$directory" ] && [ "$(ls -A "$directory")" != leveret ] || continue
+    if [ ! -d "$directory" ] || [ "$(ls -A "$directory")" = leveret ]; then continue; fi
     log "warning: RabbitMQ's data in /var/lib/rabbitmq/mnesia is not read or changed; its users, queues and messages are not available until you migrate them (docs/migration.md)"
     break
   done

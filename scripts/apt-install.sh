@@ -11,6 +11,10 @@ for package in "$@"; do
   dpkg-query -W -f '${Status}' "$package" 2>/dev/null | grep -q ' installed$' || new+=("$package")
 done
 [ ${#new[@]} -gt 0 ] || exit 0
+if ! command -v apt-get >/dev/null; then
+  echo "install the equivalents of these Debian packages: ${new[*]}" >&2
+  exit 1
+fi
 [ "$(id -u)" = 0 ] || exec sudo "$0" "${new[@]}"
 exec >&2
 echo "installing ${new[*]}"

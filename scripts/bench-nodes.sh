@@ -1,3 +1,4 @@
+# shellcheck shell=bash
 # Sourced by bench.sh and bench-scale.sh: starts and stops Leveret nodes on the loopback interface.
 #   LEVERET_BIN_DIR  directory with leveret and leveret-perf (default: target/release)
 #   BENCH_PORT       first of 200 ports to use (default: 26720, below the ephemeral range)

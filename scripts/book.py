@@ -10,6 +10,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator
 from html.parser import HTMLParser
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
@@ -19,7 +20,7 @@ ROOT = Path(__file__).resolve().parents[1]
 ATTACHMENTS = ["config/leveret.toml", "docker/helm/leveret/values.yaml"]
 
 
-def build(output):
+def build(output: Path) -> None:
     summary = (ROOT / "docs/SUMMARY.md").read_text("utf-8")
     with tempfile.TemporaryDirectory() as directory:
         source = Path(directory, "src")
@@ -39,20 +40,21 @@ def build(output):
 
 
 class Page(HTMLParser):
-    def __init__(self, path):
+    def __init__(self, path: Path) -> None:
         super().__init__()
-        self.anchors, self.links = {""}, []
+        self.anchors = {""}
+        self.links: list[str] = []
         self.feed(path.read_text("utf-8"))
 
-    def handle_starttag(self, tag, attributes):
-        for name, value in attributes:
+    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+        for name, value in attrs:
             if name == "id":
-                self.anchors.add(value)
+                self.anchors.add(value or "")
             elif (tag, name) in [("a", "href"), ("img", "src")]:
-                self.links.append(value)
+                self.links.append(value or "")
 
 
-def broken_links(output):
+def broken_links(output: Path) -> Iterator[str]:
     pages = {path: Page(path) for path in sorted(output.rglob("*.html"))}
     for path, page in pages.items():
         for link in page.links:

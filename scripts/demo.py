@@ -9,6 +9,8 @@ import threading
 import time
 import urllib.request
 import uuid
+from collections.abc import Callable, Sequence
+from typing import Any
 
 import pika
 
@@ -31,7 +33,7 @@ QUEUES = [
 ]
 
 
-def put(path, body):
+def put(path: str, body: object) -> None:
     headers = {
         "Authorization": "Basic " + base64.b64encode(b"guest:guest").decode(),
         "Content-Type": "application/json",
@@ -42,14 +44,14 @@ def put(path, body):
     urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=30).close()
 
 
-def connect(name, port):
+def connect(name: str, port: int) -> pika.BlockingConnection:
     parameters = pika.ConnectionParameters(
         "127.0.0.1", port, client_properties={"connection_name": name}
     )
     return pika.BlockingConnection(parameters)
 
 
-def declare():
+def declare() -> None:
     put("cluster-name", {"name": "shop-demo"})
     put("journals/billing", {"node": "a", "backup": "b"})
     limit = {"pattern": ".*", "apply-to": "queues", "definition": {"max-length": 50_000}}
@@ -84,7 +86,7 @@ def declare():
     put("parameters/shovel/%2F/stock-history", {"value": {**source, **destination}})
 
 
-def event():
+def event() -> dict[str, object]:
     return {
         "order_id": f"ord-{random.randrange(100_000, 999_999)}",
         "customer": random.choice(["ada", "grace", "linus", "margaret"]) + "@example.com",
@@ -93,7 +95,13 @@ def event():
     }
 
 
-def publish(connection, exchange, keys, rate, companies=("acme", "globex", "initech")):
+def publish(
+    connection: pika.BlockingConnection,
+    exchange: str,
+    keys: Sequence[str],
+    rate: Callable[[float], float],
+    companies: Sequence[str] = ("acme", "globex", "initech"),
+) -> None:
     """Publishes `rate(seconds since the start)` messages per second."""
     channel = connection.channel()
     started = time.monotonic()
@@ -110,11 +118,15 @@ def publish(connection, exchange, keys, rate, companies=("acme", "globex", "init
         connection.sleep(1)
 
 
-def consume(connection, queue, seconds_each, failure_rate):
+def consume(
+    connection: pika.BlockingConnection, queue: str, seconds_each: float, failure_rate: float
+) -> None:
     channel = connection.channel()
     channel.basic_qos(prefetch_count=20)
 
-    def handle(_channel, delivery, _properties, body):
+    def handle(
+        _channel: object, delivery: pika.spec.Basic.Deliver, _properties: object, body: bytes
+    ) -> None:
         time.sleep(seconds_each)
         # A common mistake: the message is requeued, although it can never be processed.
         if not body.startswith(b"{"):
@@ -128,7 +140,7 @@ def consume(connection, queue, seconds_each, failure_rate):
     channel.start_consuming()
 
 
-def run_client(name, work, *arguments):
+def run_client(name: str, work: Callable[..., None], *arguments: object) -> None:
     """Reconnects to the next node, so that the traffic continues when a node stops."""
     while True:
         try:
@@ -139,15 +151,16 @@ def run_client(name, work, *arguments):
         time.sleep(2)
 
 
-def wave(mean):
+def wave(mean: float) -> Callable[[float], float]:
     return lambda seconds: mean * (1 + 0.4 * math.sin(seconds / 15))
 
 
-def bursts(seconds):
+def bursts(seconds: float) -> float:
     return 60 if seconds % 60 < 10 else 0
 
 
-CLIENTS = [
+# The arguments of `run_client`.
+CLIENTS: list[tuple[Any, ...]] = [
     ("storefront", publish, "shop", ["order.created.eu", "order.created.us"], wave(12)),
     ("checkout", publish, "shop", ["payment.authorized"], wave(10)),
     ("catalog-import", publish, "shop", ["product.updated", "stock.changed"], bursts),
@@ -167,7 +180,7 @@ CLIENTS = [
 ]
 
 
-def main():
+def main() -> None:
     deadline = time.monotonic() + 120
     while True:
         try:

@@ -17,7 +17,7 @@ done
 data=$(mktemp -d -t leveret-demo.XXXXXX)
 stop() {
     trap '' INT TERM
-    # shellcheck disable=SC2046
+    # shellcheck disable=SC2046 # Each process ID is one argument.
     kill -TERM $(jobs -p) 2>/dev/null || true
     wait
     rm -rf "$data"

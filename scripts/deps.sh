@@ -46,13 +46,7 @@ if [ -n "$for_tests" ]; then
   command -v mosquitto_pub >/dev/null || packages+=(mosquitto-clients)
   [ -x "${CHROMIUM:-/usr/bin/chromium}" ] || packages+=(chromium fonts-dejavu-core)
 fi
-if [ ${#packages[@]} -gt 0 ]; then
-  if ! command -v apt-get >/dev/null; then
-    echo "install the equivalents of these Debian packages: ${packages[*]}" >&2
-    exit 1
-  fi
-  scripts/apt-install.sh "${packages[@]}"
-fi
+scripts/apt-install.sh "${packages[@]}"
 if ! has_node; then
   echo "$(command -v node) is too old: install Node.js 18 or later (https://nodejs.org), then try again" >&2
   exit 1
@@ -66,4 +60,4 @@ if [ -n "$for_tests" ]; then
   scripts/python.sh >/dev/null
 fi
 variables=$(scripts/rocksdb.sh "$rocksdb" || scripts/rocksdb.sh source)
-{ echo '[env]' && sed 's/=\(.*\)/ = "\1"/' <<<"$variables"; } >.cargo/local.toml
+printf '[env]\n%s\n' "$variables" | sed 's/=\(.*\)/ = "\1"/' >.cargo/local.toml

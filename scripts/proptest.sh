@@ -6,6 +6,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 # Nextest cannot tell property tests from others, so their names come from the `proptest!` blocks.
+# shellcheck disable=SC2016 # The variables are those of awk.
 mapfile -t tests < <(grep -rl --include='*.rs' 'proptest! {' crates | xargs awk '
   /^ *proptest! \{/ { end = $0; sub(/proptest.*/, "}", end) }
   $0 == end { end = "" }

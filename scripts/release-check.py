@@ -2,8 +2,8 @@
 """Runs every check of a release and prints a table. Usage: release-check.py DIRECTORY [--table]
 
 DIRECTORY keeps a result and a log for each check. Parts of a check that have passed on this commit
-are not repeated. A check that lacks a prerequisite, such as internet access, is reported as not run.
-The exit status is 0 only if all other selected checks have passed on this commit.
+are not repeated. A check that lacks a prerequisite, such as internet access, is reported as not
+run. The exit status is 0 only if all other selected checks have passed on this commit.
 With --table, nothing is run.
 
   ONLY            a regular expression that selects checks by name
@@ -18,7 +18,9 @@ import subprocess
 import sys
 import time
 import zlib
+from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import Any, TextIO
 
 ROOT = Path(__file__).resolve().parents[1]
 # These variables would make a check test less, or test other binaries.
@@ -27,6 +29,7 @@ OVERRIDES = re.compile(
 )
 
 # A prerequisite is a command that must succeed, and the reason to report if it fails.
+Prerequisite = tuple[str, str]
 AS_ROOT = ("[ $(id -u) = 0 ] && unshare --mount --net true", "needs root and namespaces")
 APT = (
     "apt-get --version && { [ $(id -u) = 0 ] || sudo -n true; }",
@@ -39,7 +42,7 @@ DENY = ("cargo deny --version", "needs cargo-deny")
 ADVISORIES = ("cargo deny --locked fetch db", "cannot fetch the advisory database")
 
 
-def checks(revision):
+def checks(revision: str) -> Iterator[tuple[str, list[Prerequisite], list[str]]]:
     """Yields the name, the prerequisites and the parts of each check. A part is a shell command."""
     yield "check", [], ["make check"]
     yield "deny", [DENY], ["cargo deny --locked check licenses bans sources"]
@@ -64,36 +67,22 @@ def checks(revision):
 
     # Each commit gets its own seeds, and the same ones when it resumes.
     first = zlib.crc32(revision.encode()) * 2000
-    yield (
-        "sim",
-        [],
-        [f"make sim FIRST={seed} SEEDS=100" for seed in range(first, first + 2000, 100)],
-    )
+    seeds = range(first, first + 2000, 100)
+    yield "sim", [], [f"make sim FIRST={seed} SEEDS=100" for seed in seeds]
     for target in names("tests/fuzz/Cargo.toml", r'^\[\[bin\]\]\nname = "(.*)"'):
         yield f"fuzz/{target}", [], [f"make fuzz TARGET={target} SECONDS_EACH=300"]
 
+    ordinary = "make acceptance SCENARIO=ordinary-failures ARGS="
     special = {
-        "chaos": ([], ["make chaos"]),
-        "ordinary-failures": (
-            [AS_ROOT],
-            [
-                f"make acceptance SCENARIO=ordinary-failures ARGS={args}"
-                for args in ("", "--quarter-core")
-            ],
-        ),
-        "soak": ([], ["make acceptance SCENARIO=soak ARGS=60"]),
-        "upgrade": ([], ["make upgrade-test"]),
+        "chaos": ["make chaos"],
+        "ordinary-failures": [ordinary, f"{ordinary}--quarter-core"],
+        "soak": ["make acceptance SCENARIO=soak ARGS=60"],
+        "upgrade": ["make upgrade-test"],
     }
+    as_root = {"containment", "fill-disks", "ordinary-failures", "pair-failover", "resource-limits"}
     for name in names("tests/e2e/src/bin/acceptance/main.rs", r'^ +"([a-z-]+)" =>'):
-        needs = (
-            [AS_ROOT]
-            if name in ("resource-limits", "fill-disks", "pair-failover", "containment")
-            else []
-        )
-        yield (
-            f"acceptance/{name}",
-            *special.get(name, (needs, [f"make acceptance SCENARIO={name}"])),
-        )
+        parts = special.get(name, [f"make acceptance SCENARIO={name}"])
+        yield f"acceptance/{name}", [AS_ROOT] if name in as_root else [], parts
 
     # Mutations come last, because they touch the sources and so invalidate every build.
     patches = sorted(path.stem for path in ROOT.glob("tests/mutations/*.patch"))
@@ -101,46 +90,48 @@ def checks(revision):
     yield "mutations", [], [f"make mutations ONLY='{group}'" for group in groups]
 
 
-def names(path, pattern):
-    found = re.findall(pattern, (ROOT / path).read_text(), re.M)
+def names(path: str, pattern: str) -> list[str]:
+    found = re.findall(pattern, (ROOT / path).read_text(), re.MULTILINE)
     return found or sys.exit(f"cannot find the checks in {path}; update {__file__}")
 
 
-def succeeds(command, log):
+def succeeds(command: str, log: TextIO) -> bool:
     log.write(f"\n$ {command}\n")
     log.flush()
     env = {name: value for name, value in os.environ.items() if not OVERRIDES.fullmatch(name)}
-    streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
-    return subprocess.call(["bash", "-c", command], cwd=ROOT, env=env, **streams) == 0
+    status = subprocess.call(
+        ["bash", "-c", command], cwd=ROOT, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+    )
+    return status == 0
 
 
 class Check:
-    def __init__(self, directory, name, prerequisites, parts):
+    def __init__(
+        self, directory: Path, name: str, prerequisites: list[Prerequisite], parts: list[str]
+    ) -> None:
         self.name, self.prerequisites, self.parts = name, prerequisites, parts
         self.file = directory / f"{name.replace('/', '-')}.json"
         self.log = self.file.with_suffix(".log")
-        self.state = json.loads(self.file.read_text()) if self.file.exists() else {}
+        self.state: dict[str, Any] = json.loads(self.file.read_text()) if self.file.exists() else {}
 
-    def save(self, **changes):
+    def save(self, **changes: object) -> None:
         self.state.update(changes)
         temporary = self.file.with_suffix(".tmp")
         temporary.write_text(json.dumps(self.state, indent=2))
         temporary.replace(self.file)
 
-    def has_passed(self, revision):
-        return self.state.get("revision") == revision and set(self.parts) <= set(
-            self.state["passed"]
-        )
-
-    def is_unavailable(self, revision):
-        """Whether a prerequisite was missing on this commit. That does not excuse an earlier failure."""
+    def has_passed(self, revision: str) -> bool:
         state = self.state
-        has_failed = state.get("revision") == revision and set(state["failed"]) - set(
-            state["passed"]
-        )
+        return state.get("revision") == revision and set(self.parts) <= set(state["passed"])
+
+    def is_unavailable(self, revision: str) -> bool:
+        """Whether a prerequisite was missing on this commit, and no part has failed on it."""
+        state = self.state
+        is_current = state.get("revision") == revision
+        has_failed = is_current and set(state["failed"]) - set(state["passed"])
         return bool(state.get("missing")) and state.get("probed") == revision and not has_failed
 
-    def run(self, revision):
+    def run(self, revision: str) -> None:
         with self.log.open("a") as log:
             log.write(f"\n=== {revision}, {time.ctime()}\n")
             missing = next(
@@ -158,7 +149,7 @@ class Check:
                 self.state["passed" if succeeds(part, log) else "failed"].append(part)
                 self.save(seconds=self.state["seconds"] + round(time.monotonic() - started))
 
-    def row(self, revision):
+    def row(self, revision: str) -> tuple[str, str, str, str]:
         state = self.state
         not_run = [f"not run: {state['missing']}"] if state.get("missing") else []
         if "revision" not in state:
@@ -185,9 +176,11 @@ class Check:
         )
 
 
-def current_revision():
-    def git(*arguments):
-        result = subprocess.run(["git", *arguments], cwd=ROOT, capture_output=True, text=True)
+def current_revision() -> str:
+    def git(*arguments: str) -> str:
+        result = subprocess.run(
+            ["git", *arguments], cwd=ROOT, capture_output=True, text=True, check=False
+        )
         if result.returncode != 0:
             sys.exit(f"cannot find the commit of {ROOT}: set REVISION")
         return result.stdout.strip()
@@ -201,13 +194,13 @@ def current_revision():
     return git("rev-parse", "HEAD")[:8]
 
 
-def print_table(rows):
+def print_table(rows: Sequence[Sequence[str]]) -> None:
     widths = [max(map(len, column)) for column in zip(*rows)]
     for row in (rows[0], ["-" * width for width in widths], *rows[1:]):
         print("|", " | ".join(map(str.ljust, row, widths)), "|")
 
 
-def main(directory, table_only):
+def main(directory: Path, table_only: bool) -> bool:
     directory.mkdir(parents=True, exist_ok=True)
     revision = current_revision()
     every = [Check(directory, *check) for check in checks(revision)]
@@ -230,9 +223,8 @@ def main(directory, table_only):
     )
     unavailable = [check for check in selected if check.is_unavailable(revision)]
     if unavailable:
-        print(
-            f"Not run, which does not block a release: {', '.join(check.name for check in unavailable)}."
-        )
+        listed = ", ".join(check.name for check in unavailable)
+        print(f"Not run, which does not block a release: {listed}.")
     return all(check.has_passed(revision) or check in unavailable for check in selected)
 
 

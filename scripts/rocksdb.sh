@@ -37,7 +37,9 @@ if [ -f "$cache/librocksdb.a" ]; then finish; fi
 started=$(date +%s)
 echo "compiling RocksDB ${version#*+}, once on this machine (a few minutes on two cores)" >&2
 cargo fetch --quiet --locked
-source=$(ls -d "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*/librocksdb-sys-"$version" | head -n 1)
+sources=("${CARGO_HOME:-$HOME/.cargo}"/registry/src/*/librocksdb-sys-"$version")
+source=${sources[0]}
+[ -d "$source" ] || { echo "cannot find the sources of RocksDB: $source" >&2; exit 1; }
 work=$cache/work
 rm -rf "$work" && mkdir -p "$work"
 
@@ -57,6 +59,7 @@ flags=(-std=c++17 -include cstdint -O1 -g0 -w -fPIC -DNDEBUG -DHAVE_ALIGNED_NEW 
   -I"$source/rocksdb/include" -I"$source/rocksdb" -I"$source")
 case $(uname -m) in x86_64) flags+=(-msse2) ;; aarch64) flags+=(-march=armv8-a+crc+aes+crypto) ;; esac
 export source work
+# shellcheck disable=SC2016 # The inner shell expands the variables.
 printf '%s\n' "$work"/*.cc | xargs -P "$(nproc)" -I{} sh -c '
   unit=$(basename {} .cc); shift
   "${CXX:-c++}" "$@" -c {} -o "$work/$unit.o" || { echo "cannot compile $unit" >&2; exit 255; }

@@ -22,6 +22,7 @@ from pathlib import Path
 
 import pika
 import yaml
+
 from common import REPOSITORY, run, wait_until, write
 
 CHART = REPOSITORY / "docker/helm/leveret"
@@ -108,7 +109,7 @@ def follow(heading, **variables):
         for text in RUNBOOK.split("\n##")
         if text.split("\n")[0].lstrip("#0123456789. ") == heading
     )
-    script = "".join(re.findall(r"```sh\n(.*?)```", section, re.S))
+    script = "".join(re.findall(r"```sh\n(.*?)```", section, re.DOTALL))
     env = {
         **os.environ,
         "CHART": str(CHART),
@@ -139,14 +140,16 @@ def await_cluster(size=3):
 
     def is_complete(pod):
         running = re.findall(
-            r"^leveret@\S+\t(\w+)", execute(pod, "sh", "-ec", script, check=False).stdout, re.M
+            r"^leveret@\S+\t(\w+)",
+            execute(pod, "sh", "-ec", script, check=False).stdout,
+            re.MULTILINE,
         )
         return running == ["true"] * size
 
     for ordinal in range(size):
         wait_until(
             f"leveret-{ordinal} is one of {size} running nodes",
-            lambda: is_complete(f"leveret-{ordinal}"),
+            lambda ordinal=ordinal: is_complete(f"leveret-{ordinal}"),
         )
 
 
@@ -227,7 +230,8 @@ class Publisher(threading.Thread):
         missing = self.confirmed.keys() - received
         lost = sorted(number for number in missing if not may_be_lost(self.confirmed[number]))
         assert not lost, (
-            f"{self.queue} lost {len(lost)} of {len(self.confirmed)} confirmed messages: {lost[:20]}"
+            f"{self.queue} lost {len(lost)} of {len(self.confirmed)} confirmed messages: "
+            f"{lost[:20]}"
         )
         assert not self.returned, f"{self.returned} messages for {self.queue} were unroutable"
         counts = f"{len(self.confirmed)} confirmed, {len(missing)} missing"
@@ -236,7 +240,7 @@ class Publisher(threading.Thread):
 
 @contextlib.contextmanager
 def load(home="leveret-0", home_restarts=False, passwords=()):
-    """Publishes to a quorum queue and to a classic queue on `home`, and allows no loss or outage."""
+    """Publishes to a quorum queue and a classic queue on `home`, and allows no loss or outage."""
     quorum, classic = (
         Publisher(queue_type, home, passwords) for queue_type in ("quorum", "classic")
     )
@@ -265,7 +269,8 @@ def scrape_jobs(release="shop", **options):
 
 def templates():
     assert (
-        re.search(r'^version = "(.*)"', (REPOSITORY / "Cargo.toml").read_text(), re.M)[1] == VERSION
+        re.search(r'^version = "(.*)"', (REPOSITORY / "Cargo.toml").read_text(), re.MULTILINE)[1]
+        == VERSION
     )
     run("helm", "lint", "--strict", CHART)
     for values in ({}, OTHER_VALUES, {**OTHER_VALUES, "fullnameOverride": "x" * 60}):
@@ -323,7 +328,7 @@ def templates():
 
 
 def stop_nodes():
-    """Nodes that stop together wait for each other, unless their first deletion has a short grace period."""
+    """Nodes that stop together wait for each other, unless their first grace period is short."""
     kubectl("delete", "statefulsets", NODES, "--cascade=orphan")
     kubectl("delete", "pods", NODES, "--grace-period=1")
 
@@ -517,14 +522,14 @@ def backup():
     follow("Back up", BACKUP=work / "manual.backup")
     for name in ("first", "second"):
         kubectl("create", "job", name, "--from=cronjob/leveret-backup")
-        wait_until(f"the {name} backup succeeds", lambda: name in succeeded())
+        wait_until(f"the {name} backup succeeds", lambda name=name: name in succeeded())
     earlier = len(succeeded())
     wait_until("a scheduled backup succeeds", lambda: len(succeeded()) > earlier)
     for publisher in publishers:
         publisher.stop()
     install()
     # Keeping two of at least three backups must have deleted the oldest.
-    _, file = re.findall(r"^leveret_\w+\.backup$", follow("List the backups"), re.M)
+    _, file = re.findall(r"^leveret_\w+\.backup$", follow("List the backups"), re.MULTILINE)
     follow("Restore the file", FILE=file)
     # The file is named after the second in which its backup began.
     began = (
@@ -556,7 +561,9 @@ def recovery():
     follow("Recover and restart", **variables)
     follow("Restore redundancy", **variables)
     await_cluster()
-    assert len(re.findall(r"^leveret@", ctl("quorum_status", quorum.queue).stdout, re.M)) == 3
+    assert (
+        len(re.findall(r"^leveret@", ctl("quorum_status", quorum.queue).stdout, re.MULTILINE)) == 3
+    )
     quorum.stop()
     classic.stop()
     # The survivor may lack what only the other two had just confirmed.
@@ -577,8 +584,9 @@ def namespace():
     with contextlib.ExitStack() as cleanup:
         cleanup.callback(kubectl, "delete", "namespace", name, "--wait=false")
         cleanup.callback(stop_nodes)
-        request = f"req -x509 -newkey rsa:2048 -nodes -subj /CN=leveret -keyout {work}/key -out {work}/crt"
-        request += f" -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:leveret.{name}.svc.cluster.local"
+        request = "req -x509 -newkey rsa:2048 -nodes -subj /CN=leveret"
+        request += f" -keyout {work}/key -out {work}/crt -addext basicConstraints=CA:FALSE"
+        request += f" -addext subjectAltName=DNS:leveret.{name}.svc.cluster.local"
         run("openssl", *request.split())
         files = [f"--from-file={key}={work / key[-3:]}" for key in ("tls.key", "tls.crt", "ca.crt")]
         kubectl("create", "secret", "generic", "certificate", *files)
@@ -598,7 +606,8 @@ def namespace():
         with socket.create_server(("127.0.0.1", 0)) as unused:
             local = unused.getsockname()[1]
         # kubectl exits whenever a forwarded connection is reset.
-        loop = f"trap 'kill $!; exit' TERM; while :; do kubectl port-forward relay {local}:5672 & wait; done"
+        loop = "trap 'kill $!; exit' TERM; "
+        loop += f"while :; do kubectl port-forward relay {local}:5672 & wait; done"
         forward = subprocess.Popen(
             ["sh", "-c", loop], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
         )

@@ -13,7 +13,9 @@ def run(*command, check=True, **options):
     """Runs a command. The result's `stdout` includes standard error unless that is redirected."""
     command = [str(word) for word in command]
     options.setdefault("stderr", subprocess.STDOUT)
-    result = subprocess.run(command, stdout=subprocess.PIPE, text=True, timeout=900, **options)
+    result = subprocess.run(
+        command, stdout=subprocess.PIPE, text=True, timeout=900, check=False, **options
+    )
     if check and result.returncode != 0:
         output = result.stdout + (result.stderr or "")
         raise AssertionError(f"{shlex.join(command)} exited with {result.returncode}:\n{output}")

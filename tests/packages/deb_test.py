@@ -23,11 +23,15 @@ from sandbox import (
 # The address of the bridge, so that the node sees a remote client.
 ADDRESS = "192.0.2.1"
 ADMIN = ("shop", "only-for-this-test")
-FILES = """
-    usr/share/man/man1/leveret.1.gz usr/share/man/man1/leveretctl.1.gz usr/share/doc/leveret/leveret.toml
-    usr/share/bash-completion/completions/leveretctl usr/share/zsh/vendor-completions/_leveretctl
-    usr/share/fish/vendor_completions.d/leveretctl.fish etc/systemd/system/multi-user.target.wants/leveret.service
-""".split()
+FILES = [
+    "usr/share/man/man1/leveret.1.gz",
+    "usr/share/man/man1/leveretctl.1.gz",
+    "usr/share/doc/leveret/leveret.toml",
+    "usr/share/bash-completion/completions/leveretctl",
+    "usr/share/zsh/vendor-completions/_leveretctl",
+    "usr/share/fish/vendor_completions.d/leveretctl.fish",
+    "etc/systemd/system/multi-user.target.wants/leveret.service",
+]
 
 
 def create_cgroups():
@@ -80,11 +84,16 @@ def boot(root):
         return shell("systemctl", "is-active", "multi-user.target", check=False).returncode == 0
 
     groups, console = create_cgroups(), root.with_name("console.log")
-    options = "--boot --register=no --keep-unit --console=read-only --link-journal=no --resolv-conf=off".split()
+    options = ["--boot", "--register=no", "--keep-unit", "--console=read-only"]
+    options += ["--link-journal=no", "--resolv-conf=off"]
     with console.open("w") as log:
         command = ["systemd-nspawn", "--directory", root, *options]
         nspawn = subprocess.Popen(
-            command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, preexec_fn=join_cgroups
+            command,
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            preexec_fn=join_cgroups,  # noqa: PLW1509 (this test starts no threads)
         )
     try:
         wait_until("systemd has booted", lambda: init() and has_booted())

@@ -1,4 +1,6 @@
-"""Tests leveret:latest and both Compose files with a container engine. Run it with `make docker-test`.
+"""Tests leveret:latest and both Compose files with a container engine.
+
+Run it with `make docker-test`.
 
 Clients run in containers too, so only the engine's socket must be reachable. The engine must be
 able to mount this machine's file system, and to publish the ports of the Compose files.
@@ -34,7 +36,7 @@ def docker(*arguments):
 
 
 def run_client(*arguments, check=True):
-    """Runs a container in the network of the engine's host, from which nodes see a remote client."""
+    """Runs a container in the network of the engine's host, so nodes see a remote client."""
     return run("docker", "run", "--rm", "--label", NAME, "--network=host", *arguments, check=check)
 
 
@@ -109,7 +111,7 @@ class Container:
     def await_messages(self, count):
         def has_messages():
             rows = self.exec("leveretctl", "list_queues", "name", "messages", check=False).stdout
-            return re.search(rf"^orders\s+{count}$", rows, re.M)
+            return re.search(rf"^orders\s+{count}$", rows, re.MULTILINE)
 
         wait_until(f"the queue has {count} messages", has_messages)
 
@@ -119,7 +121,7 @@ class Container:
 
 
 def create(*options, command=(), env=None, mounts=None):
-    """Starts a container with a read-only root. `mounts` maps its paths to volumes or local paths."""
+    """Starts a container with a read-only root. `mounts` maps paths to volumes or local paths."""
     options += tuple(f"--env={name}={value}" for name, value in (env or {}).items())
     options += tuple(f"--volume={source}:{target}" for target, source in (mounts or {}).items())
     return Container(
@@ -322,7 +324,7 @@ def compose_cluster_survives_a_failover_and_a_restart(_work):
         publish(addresses["a"], ADMIN, 20_000, "quorum")
 
         status = nodes["a"].exec("leveretctl", "quorum_status", "orders").stdout
-        leader = re.search(r"^leveret@(\w+)\s+leader", status, re.M)[1]
+        leader = re.search(r"^leveret@(\w+)\s+leader", status, re.MULTILINE)[1]
         survivor = "c" if leader == "b" else "b"
         compose("kill", leader)
         publish(addresses[survivor], ADMIN, 10_000, "quorum")
@@ -348,7 +350,8 @@ def find_compose():
 
 def entry_script_prepares_a_detached_node(_work):
     script = """
-        rabbitmq-plugins enable --offline rabbitmq_management rabbitmq_shovel rabbitmq_web_stomp rabbitmq_mqtt
+        rabbitmq-plugins enable --offline rabbitmq_management rabbitmq_shovel \
+            rabbitmq_web_stomp rabbitmq_mqtt
         rabbitmq-plugins disable --offline rabbitmq_mqtt
         rabbitmq-plugins is_enabled rabbitmq_stomp
         rabbitmq-plugins is_enabled rabbitmq_mqtt 2>&1 | grep 'not enabled'

@@ -13,6 +13,7 @@ import urllib.request
 from pathlib import Path
 
 import pika
+
 from common import run
 
 BINARIES = Path(os.environ["LEVERET_BIN_DIR"])

@@ -45,7 +45,7 @@ def run(module, arguments):
     path = f"ansible_collections.community.rabbitmq.plugins.modules.rabbitmq_{module}"
     request = json.dumps({"ANSIBLE_MODULE_ARGS": arguments})
     done = subprocess.run(
-        [sys.executable, "-m", path], input=request, capture_output=True, text=True
+        [sys.executable, "-m", path], input=request, capture_output=True, text=True, check=False
     )
     assert done.returncode == 0, (module, arguments, done.stdout, done.stderr)
     return json.loads(done.stdout)["changed"]

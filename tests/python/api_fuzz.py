@@ -93,7 +93,8 @@ class Node:
         self.url = f"http://{self.address('http')}/api"
 
     def address(self, listener):
-        return "%s:%d" % self.sockets[listener].getsockname()
+        host, port = self.sockets[listener].getsockname()
+        return f"{host}:{port}"
 
     def start(self, nodes):
         settings = {
@@ -197,7 +198,8 @@ def fetch_description(node, with_columns):
     for item in description["paths"].values():
         for operation in item.values():
             # The description states these statuses once, in its introduction.
-            operation["responses"] |= dict.fromkeys(["414", "431"], {"description": "Too long"})
+            for status in ["414", "431"]:
+                operation["responses"][status] = {"description": "Too long"}
             parameters = operation["parameters"]
             parameters[:] = [p for p in parameters if with_columns or p["name"] != "columns"]
     return description
@@ -255,7 +257,9 @@ def check_restart(nodes):
     for node in nodes:
         wait_until(
             f"node {node.name} returns a message",
-            lambda: None if node.request("POST", f"{queue}/get", get).json() else "queue is empty",
+            lambda node=node: (
+                None if node.request("POST", f"{queue}/get", get).json() else "queue is empty"
+            ),
         )
 
 

@@ -54,7 +54,7 @@ def expect_close(code, call):
     except (ChannelClosedByBroker, ConnectionClosedByBroker) as error:
         assert error.reply_code == code, error
         return error.reply_text
-    raise AssertionError("expected %d" % code)
+    raise AssertionError(f"expected {code}")
 
 
 def confirms(connection):
@@ -119,7 +119,7 @@ def queues(connection):
         },
     )
     channel.basic_publish("", "work", b"expired", PERSISTENT)
-    method, properties, body = get_message(channel, "dead")
+    _, properties, body = get_message(channel, "dead")
     assert body == b"expired"
     death = properties.headers["x-death"][0]
     assert (death["queue"], death["reason"], death["count"]) == ("work", "expired", 1), death
@@ -179,7 +179,7 @@ def routing(connection):
         b"copies",
         pika.BasicProperties(headers={"CC": ["fallback"], "BCC": ["fallback"]}),
     )
-    method, properties, _ = get_message(channel, "fallback")
+    _, properties, _ = get_message(channel, "fallback")
     assert properties.headers == {"CC": ["fallback"]}, properties.headers
     channel.exchange_unbind("middle", "front", "a.*")
     channel.queue_unbind("fallback", "back")

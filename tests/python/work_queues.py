@@ -176,7 +176,9 @@ def celery():
 
         try:
             for customer in ["ada", "bob"]:
-                wait_for(f"the tasks of {customer}", lambda: len(processed(customer)) >= 3)
+                wait_for(
+                    f"the tasks of {customer}", lambda name=customer: len(processed(name)) >= 3
+                )
                 # Without groups, the last event would overtake the retry.
                 assert processed(customer) == ["created", "paid", "shipped"]
             await_queue("billing", lambda queue: queue.get("messages") == 0)

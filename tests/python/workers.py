@@ -24,7 +24,7 @@ TIMEOUT_SECONDS = 30
 
 def examples(language):
     page = (ROOT / "docs/developers.md").read_text()
-    return re.findall(rf"^```{language}\n(.*?)^```", page, re.M | re.S)
+    return re.findall(rf"^```{language}\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
 
 
 def build_worker(language, directory):
