@@ -56,8 +56,9 @@ build: build-deps console ## build fully optimised, self-contained binaries in t
 	rocksdb=$$(scripts/rocksdb.sh source); env $$rocksdb cargo build --release --locked --bin leveret --bin leveretctl --bin leveret-perf
 	@ls -lh $(target)/release/leveret{,ctl,-perf}
 
-check: build-deps $(console_packages) $(console_test_packages) ## check formatting, lints and API documentation
+check: build-deps console $(console_test_packages) ## check formatting, lints, types and API documentation
 	cargo fmt --all --check
+	scripts/lint.sh
 	scripts/mutations.sh --check
 	cd $(console) && npm run check
 	cd $(console_tests) && npm run check
@@ -67,6 +68,7 @@ check: build-deps $(console_packages) $(console_test_packages) ## check formatti
 fix: deps ## apply lint fixes, format the code, and regenerate config/leveret.toml and the types of the console
 	cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 	cargo fmt --all
+	scripts/lint.sh --fix
 	UPDATE=1 cargo test -p config -p features --tests reference_file
 	UPDATE=1 cargo test -p management -p features --test api typescript
 
