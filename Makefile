@@ -2,9 +2,8 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help deps build-deps console broker run cluster demo build check fix test console-test test-full proptest sim mutations activation-check acceptance chaos upgrade-test golden bench bench-scale fuzz api-fuzz doc image docker-test clean
-.PHONY: bench-work-queues book deb deb-test chart-test e2e-full examples-test release-check
-
+.PHONY: help deps build-deps console broker run cluster demo build check fix test examples-test test-full
+.PHONY: sim mutations acceptance upgrade-test golden bench fuzz api-fuzz book image deb package-test release-check clean
 
 console := crates/admin/management/console
 console_packages := $(console)/node_modules/.package-lock.json
@@ -13,6 +12,17 @@ console_test_packages := $(console_tests)/node_modules/.package-lock.json
 # Directories are listed so that deleting a source file also triggers a build.
 console_sources := $(filter-out %.rs %.toml,$(wildcard $(console)/*.*)) $(shell find $(console)/src ! -name '*.rs') $(wildcard docs/*.md docs/runbooks/*.md docs/images/*.svg) config/leveret.toml
 target := $(abspath $(or $(CARGO_TARGET_DIR),target))
+
+binaries = $(or $(LEVERET_BIN_DIR),$(target)/release)
+
+# SUITE selects parts of these targets. It is checked here, so that a mistake does not cost a build.
+test-full.suites := properties console e2e activation
+bench.suites := compare work-queues scale
+package-test.suites := deb docker chart
+$(foreach goal,$(MAKECMDGOALS),$(if $($(goal).suites),$(if $(filter-out $($(goal).suites),$(SUITE)),\
+	$(error the suites of $(goal) are: $($(goal).suites)))))
+# $(call selected,SUITES,DEFAULTS) is empty unless one of SUITES is to run.
+selected = $(filter $1,$(or $(SUITE),$2))
 
 everyday := run test check fix cluster demo build
 describe := awk -F ':.*\#\# ' '/^[a-z0-9-]+:.*\#\# / { printf "  %-18s %s\n", $$1, $$2 }'
@@ -74,24 +84,29 @@ fix: deps ## apply lint fixes, format the code, and regenerate config/leveret.to
 
 test: deps console $(console_test_packages) ## run all tests, or some: make test CRATE=e2e ARGS=failover
 	scripts/test.sh "$(CRATE)" $(ARGS)
-	$(if $(CRATE)$(ARGS),,$(MAKE) console-test ARGS="access messages" LEVERET_BIN=$(target)/debug/leveret)
-
-console-test: deps $(if $(LEVERET_BIN),,broker) $(console_test_packages) ## test the web console in Chromium: make console-test ARGS='-g replay'
-	cd $(console_tests) && LEVERET_BIN=$(abspath $(or $(LEVERET_BIN),$(target)/debug/leveret)) npm test -- $(ARGS)
+	$(if $(CRATE)$(ARGS),,cd $(console_tests) && LEVERET_BIN=$(target)/debug/leveret npm test -- access messages)
 
 examples-test: $(if $(LEVERET_BIN),,broker) ## run the Java and Go workers of docs/developers.md; installs their Debian packages
 	scripts/apt-install.sh default-jdk-headless librabbitmq-client-java golang-go golang-github-rabbitmq-amqp091-go-dev
 	python=$$(scripts/python.sh); \
 		for language in java go; do "$$python" tests/python/workers.py $(or $(LEVERET_BIN),$(target)/debug/leveret) $$language; done
 
-test-full: proptest console-test e2e-full ## run the property tests with fresh seeds, all browser tests, and the end-to-end tests at full scale
-
-e2e-full: deps build broker $(console_test_packages) ## run the end-to-end tests at full scale against the release build
+full = $(call selected,$1,$(test-full.suites))
+test-full: $(if $(call full,e2e),build broker) $(if $(call full,console),$(if $(LEVERET_BIN),,broker))
+test-full: deps $(if $(call full,console e2e),$(console_test_packages)) ## run the slow tests, or one SUITE: properties, console, e2e or activation
+ifneq ($(call full,properties),)
+	scripts/proptest.sh
+endif
+ifneq ($(call full,console),)
+	cd $(console_tests) && LEVERET_BIN=$(abspath $(or $(LEVERET_BIN),$(target)/debug/leveret)) npm test -- $(ARGS)
+endif
+ifneq ($(call full,e2e),)
 	CASES=full LEVERET_BIN=$(target)/release/leveret OTHER_BIN=$(target)/debug/leveret \
 		cargo nextest run --locked -p e2e -p features --tests --profile full --run-ignored all $(ARGS)
-
-proptest: deps ## run the property tests with fresh seeds: make proptest SCALE=100, or repeat one with SEED=17 SCALE=1
-	scripts/proptest.sh
+endif
+ifneq ($(call full,activation),)
+	cargo test --release --locked -p journal-activation --lib check -- --include-ignored --nocapture --test-threads 1
+endif
 
 sim: build-deps ## simulate clusters under faults: make sim FIRST=0 SEEDS=200, or replay one with SEED=17
 	cargo run --profile sim --locked -p sim -- $(if $(SEED),run $(SEED) --trace $(TRACE),sweep $(or $(FIRST),0) $(or $(SEEDS),200))
@@ -99,14 +114,8 @@ sim: build-deps ## simulate clusters under faults: make sim FIRST=0 SEEDS=200, o
 mutations: deps ## apply each patch in tests/mutations and check that a test fails: make mutations ONLY=pair
 	scripts/mutations.sh $(ONLY)
 
-activation-check: build-deps ## model-check journal activation with larger bounds
-	cargo test --release --locked -p journal-activation --lib check -- --include-ignored --nocapture --test-threads 1
-
 acceptance: build ## run one acceptance scenario: make acceptance SCENARIO=disk-reclaim
 	ulimit -n hard; LEVERET_BIN=$(target)/release/leveret cargo run --release --locked --bin acceptance -- $(SCENARIO) $(ARGS)
-
-chaos: ## kill, pause and partition three nodes under load: make chaos MINUTES=30 SEED=1
-	$(MAKE) acceptance SCENARIO=chaos ARGS='$(or $(MINUTES),30) $(or $(SEED),1)'
 
 upgrade-test: build-deps console ## upgrade three nodes under load from a release, and roll them back: make upgrade-test FROM=TAG
 	cargo build --locked --workspace --bin leveret --bin leveretctl --bin acceptance
@@ -117,24 +126,16 @@ golden: build-deps ## write the golden archives of a new release into tests/gold
 	cargo build --locked --workspace --bin leveret --bin leveretctl --bin write-golden
 	LEVERET_BIN=$(target)/debug/leveret unshare --map-root-user --uts sh -c 'hostname localhost && exec $(target)/debug/write-golden'
 
-bench: $(if $(LEVERET_BIN_DIR),,build) ## compare with another broker and write docs/benchmarks.md; see bench.sh for the variables
-	scripts/bench.sh
-	$(if $(filter 0,$(WORK_QUEUES)),,scripts/bench-work-queues.sh)
-
-bench-work-queues: $(if $(LEVERET_BIN_DIR),,build) ## measure message groups and rate limits, and write their section of docs/benchmarks.md
-	scripts/bench-work-queues.sh
-
-bench-scale: $(if $(LEVERET_BIN_DIR),,build) ## measure many nodes, many queues and long backlogs: make bench-scale ONLY=backlog
-	scripts/bench-scale.sh
+bench: $(if $(LEVERET_BIN_DIR),,build) ## write docs/benchmarks.md, or run one SUITE: compare, work-queues or scale; see scripts/bench*.sh
+	$(if $(call selected,compare,compare),scripts/bench.sh)
+	$(if $(call selected,work-queues,work-queues),scripts/bench-work-queues.sh)
+	$(if $(call selected,scale),scripts/bench-scale.sh)
 
 fuzz: build-deps ## run the fuzzers: make fuzz TARGET=frames SECONDS_EACH=60
 	scripts/fuzz.sh
 
 api-fuzz: $(if $(LEVERET_BIN),,build) ## run Schemathesis against three nodes: make api-fuzz MINUTES=10
 	"$$(scripts/python.sh schemathesis==4.32.5)" tests/python/api_fuzz.py $(or $(LEVERET_BIN),$(target)/release/leveret) $(or $(MINUTES),10)
-
-doc: build-deps ## build the API documentation
-	cargo doc --workspace --no-deps --locked
 
 book: ## build the manual in target/book and check its links
 	@command -v mdbook >/dev/null || cargo install --locked mdbook --version '^0.5'
@@ -143,21 +144,23 @@ book: ## build the manual in target/book and check its links
 image: ## build the container image leveret:latest; see image.sh for the variables
 	scripts/image.sh $(STAGE)
 
-docker-test: image ## test the image and both Compose files with Docker (LEVERET_BIN_DIR skips the compile stage)
-	scripts/image.sh perf
-	python3 -uB tests/packages/docker_test.py
-
-binaries = $(or $(LEVERET_BIN_DIR),$(target)/release)
-
 deb: $(if $(LEVERET_BIN_DIR),,build) ## build the Debian package in target/debian
 	scripts/deb.sh $(binaries) $(target)/debian
 
-deb-test: $(if $(LEVERET_BIN_DIR),,build) ## lint the Debian package, and install and run it under systemd (needs root)
+package = $(call selected,$1,$(package-test.suites))
+package-test: $(if $(LEVERET_BIN_DIR),,$(if $(call package,deb $(if $(KUBECONFIG),,chart)),build))
+package-test: $(if $(call package,docker),image) ## install and operate the packages, or one SUITE: deb, docker or chart
+ifneq ($(call package,deb),)
 	scripts/package-test.sh deb $(binaries)
-
-chart-test: $(if $(KUBECONFIG)$(LEVERET_BIN_DIR),,build) ## operate the Helm chart under load in KUBECONFIG, or in a private cluster (needs root): make chart-test ONLY=scale
+endif
+ifneq ($(call package,docker),)
+	scripts/image.sh perf
+	python3 -uB tests/packages/docker_test.py
+endif
+ifneq ($(call package,chart),)
 	python=$$(scripts/python.sh PyYAML==6.0.2); \
 		$(if $(KUBECONFIG),,scripts/package-test.sh chart $(binaries)) "$$python" -uB tests/packages/chart_test.py $(ONLY)
+endif
 
 release-check: ## run every check of a release, or resume, and print a table: make release-check ONLY=fuzz
 	@scripts/release-check.py $(target)/release-check $(ARGS)

@@ -29,5 +29,7 @@ for ((seed = first; seed < first + ${SCALE:-3}; seed++)); do
   echo "property tests with seed $seed"
   PROPTEST_RNG_SEED=$seed cargo nextest run "${selection[@]}" || failed+=("$seed")
 done
-for seed in "${failed[@]}"; do echo "failed; repeat with: make proptest SEED=$seed SCALE=1" >&2; done
+for seed in "${failed[@]}"; do
+  echo "failed; repeat with: make test-full SUITE=properties SEED=$seed SCALE=1" >&2
+done
 [ "${#failed[@]}" -eq 0 ]

@@ -48,21 +48,16 @@ def checks(revision: str) -> Iterator[tuple[str, list[Prerequisite], list[str]]]
     yield "deny", [DENY], ["cargo deny --locked check licenses bans sources"]
     yield "advisories", [DENY, ADVISORIES], ["cargo deny --locked check advisories"]
     yield "book", [], ["make book"]
-    for target in (
-        "test",
-        "proptest",
-        "console-test",
-        "build",
-        "e2e-full",
-        "activation-check",
-        "api-fuzz",
-    ):
+    for target in ("test", "build", "api-fuzz"):
         yield target, [], [f"make {target}"]
+    for suite in names("Makefile", r"^test-full\.suites := (.*)")[0].split():
+        yield f"test-full/{suite}", [], [f"make test-full SUITE={suite}"]
     yield "examples-test", [APT], ["make examples-test"]
-    yield "deb-test", [AS_ROOT], ["make deb-test"]
-    yield "chart-test", [AS_ROOT, MICROMAMBA], ["make chart-test KUBECONFIG="]
+    package = "make package-test SUITE="
+    yield "package-test/deb", [AS_ROOT], [f"{package}deb"]
+    yield "package-test/chart", [AS_ROOT, MICROMAMBA], [f"{package}chart KUBECONFIG="]
     binaries = "LEVERET_BIN_DIR=${CARGO_TARGET_DIR:-target}/release"
-    yield "docker-test", [DOCKER], [f"make build && make docker-test {binaries}"]
+    yield "package-test/docker", [DOCKER], [f"make build && {package}docker {binaries}"]
     yield "image-from-source", [DOCKER, REGISTRY], ["make image"]
 
     # Each commit gets its own seeds, and the same ones when it resumes.
@@ -74,7 +69,6 @@ def checks(revision: str) -> Iterator[tuple[str, list[Prerequisite], list[str]]]
 
     ordinary = "make acceptance SCENARIO=ordinary-failures ARGS="
     special = {
-        "chaos": ["make chaos"],
         "ordinary-failures": [ordinary, f"{ordinary}--quarter-core"],
         "soak": ["make acceptance SCENARIO=soak ARGS=60"],
         "upgrade": ["make upgrade-test"],

@@ -41,7 +41,7 @@ jobs:
           fi
           echo "VERSION=$version" >>"$GITHUB_ENV"
       - name: Build and test the image
-        run: make docker-test
+        run: make package-test SUITE=docker
       # All files get the binaries of the image. These are built on Debian 12, whose C library is
       # older than that of the runner.
       - name: Package the binaries

@@ -1,6 +1,6 @@
 """Tests leveret:latest and both Compose files with a container engine.
 
-Run it with `make docker-test`.
+Run it with `make package-test SUITE=docker`.
 
 Clients run in containers too, so only the engine's socket must be reachable. The engine must be
 able to mount this machine's file system, and to publish the ports of the Compose files.
