@@ -6,10 +6,11 @@
 #
 # NAME selects the patch with that name or, if there is none, all whose names contain it.
 #
-# A patch starts with a description, a line `Test: <nextest arguments>` and optionally a line
-# `Env: NAME=value ...`. Its tests must pass without the patch. With the patch they must compile,
-# and at least one must fail. `-p features` reuses the dependencies that `make test` has built, but
-# rebuilds the whole broker, so the patches of crates with few dependencies omit it.
+# A patch starts with a description and one or more lines `Test: <nextest arguments>`. Each may be
+# followed by a line `Env: NAME=value ...`, which applies to it alone. Every Test line must detect the
+# bug: its tests pass without the patch, and with the patch they compile and at least one fails.
+# `-p features` reuses the dependencies that `make test` has built, but rebuilds the whole broker, so
+# the patches of crates with few dependencies omit it.
 #
 # The patches are applied to the work tree, so that its build cache is used. Do not edit or build it
 # meanwhile. If this script is killed with a patch applied, `make check` names that patch.
@@ -34,18 +35,37 @@ for name in "${@:-}"; do
   patches+=("${matches[@]}")
 done
 
-failures=0
+declare -A failed=()
 fail() {
   echo "$(basename "$1" .patch): $2" >&2
-  failures=$((failures + 1))
+  failed[$1]=true
 }
-header() { sed -n "s/^$2: //p" "$1"; }
+
+# Sets `tests` to the Test lines of a patch, and `environments` to the Env line of each.
+read_header() {
+  local line previous=
+  tests=() environments=()
+  while IFS= read -r line; do
+    case $line in
+    'Test: '*) tests+=("${line#Test: }") environments+=("") ;;
+    'Env: '*)
+      if [[ $previous == 'Test: '* ]]; then
+        environments[-1]=${line#Env: }
+      else
+        fail "$1" "has an Env: line that does not follow a Test: line"
+      fi
+      ;;
+    esac
+    previous=$line
+  done < <(sed '/^--- /q' "$1")
+}
 
 for patch in "${patches[@]}"; do
   git apply --check "$patch" || fail "$patch" "does not apply; update the patch, or revert it if it is applied"
-  [ -n "$(header "$patch" Test)" ] || fail "$patch" "has no Test: line"
+  read_header "$patch"
+  [ ${#tests[@]} != 0 ] || fail "$patch" "has no Test: line"
 done
-[ $failures = 0 ] || exit 1
+[ ${#failed[@]} = 0 ] || exit 1
 if $check_only; then
   echo "all ${#patches[@]} patches apply"
   exit
@@ -57,45 +77,53 @@ log=$(mktemp)
 applied=
 trap 'rm -f "$log"; [ -z "$applied" ] || git apply --reverse "$applied"' EXIT
 
+# run_tests ARGUMENTS VARIABLES
 # The `full` profile has a timeout that is long enough for hundreds of simulation seeds.
 run_tests() {
   local variables arguments
-  read -ra variables <<<"$(header "$1" Env) ${2:-}"
-  read -ra arguments <<<"$(header "$1" Test)"
+  read -ra arguments <<<"$1"
+  read -ra variables <<<"$2"
   env "${variables[@]}" cargo nextest run --locked --profile full --no-tests=fail --fail-fast \
     "${arguments[@]}" >"$log" 2>&1
 }
 
-# For each detected patch, the variables that repeat only the simulation seed that failed, if any.
-declare -A detected
+# For each INDEX:PATCH of a Test line that detected its bug, the variables that repeat only the
+# simulation seed that failed, if any.
+declare -A detected=()
 for patch in "${patches[@]}"; do
+  read_header "$patch"
   git apply "$patch"
-  applied=$patch started=$SECONDS status=0
-  run_tests "$patch" || status=$?
-  # nextest exits with 100 only if tests ran and failed.
-  case $status in
-  100)
-    seed=$(sed -n '/^ *seed [0-9]* failed/ { s/^ *seed \([0-9]*\).*/\1/p; q }' "$log")
-    detected[$patch]=${seed:+SIM_FIRST=$seed SIM_SEEDS=1}
-    echo "$(basename "$patch" .patch): detected in $((SECONDS - started)) s${seed:+ by seed $seed}"
-    # Shows whether the test failed for the intended reason.
-    grep -m1 -A1 -E '^ *seed [0-9]+ failed|panicked at' "$log" | cut -c-200 || true
-    ;;
-  0) fail "$patch" "NOT DETECTED" ;;
-  *)
-    tail -30 "$log" >&2
-    fail "$patch" "failed to build or start the tests"
-    ;;
-  esac
+  applied=$patch
+  for index in "${!tests[@]}"; do
+    started=$SECONDS status=0
+    run_tests "${tests[index]}" "${environments[index]}" || status=$?
+    # nextest exits with 100 only if tests ran and failed.
+    case $status in
+    100)
+      seed=$(sed -n '/^ *seed [0-9]* failed/ { s/^ *seed \([0-9]*\).*/\1/p; q }' "$log")
+      detected[$index:$patch]=${seed:+SIM_FIRST=$seed SIM_SEEDS=1}
+      echo "$(basename "$patch" .patch): detected in $((SECONDS - started)) s${seed:+ by seed $seed} (${tests[index]})"
+      # Shows whether the test failed for the intended reason.
+      grep -m1 -A1 -E '^ *seed [0-9]+ failed|panicked at' "$log" | cut -c-200 || true
+      ;;
+    0) fail "$patch" "NOT DETECTED (${tests[index]})" ;;
+    *)
+      tail -30 "$log" >&2
+      fail "$patch" "failed to build or start the tests (${tests[index]})"
+      ;;
+    esac
+  done
   git apply --reverse "$patch"
   applied=
 done
 
-for patch in "${!detected[@]}"; do
-  if ! run_tests "$patch" "${detected[$patch]}"; then
+for key in "${!detected[@]}"; do
+  index=${key%%:*} patch=${key#*:}
+  read_header "$patch"
+  if ! run_tests "${tests[index]}" "${environments[index]} ${detected[$key]}"; then
     tail -30 "$log" >&2
-    fail "$patch" "its tests also fail without the patch"
+    fail "$patch" "its tests also fail without the patch (${tests[index]})"
   fi
 done
-echo "$((${#patches[@]} - failures)) of ${#patches[@]} mutations detected"
-[ $failures = 0 ]
+echo "$((${#patches[@]} - ${#failed[@]})) of ${#patches[@]} mutations detected"
+[ ${#failed[@]} = 0 ]
