@@ -9,6 +9,8 @@ With --table, nothing is run.
   ONLY            a regular expression that selects checks by name
   REVISION        the commit, for a copy of the sources without Git
   FROM, OLD_BIN   the tag or binary from which to test an upgrade
+
+scripts/install-test.sh describes the variables of the check `install`.
 """
 
 import json
@@ -35,6 +37,7 @@ APT = (
     "apt-get --version && { [ $(id -u) = 0 ] || sudo -n true; }",
     "needs apt-get, and root or sudo",
 )
+GIT = ("git rev-parse HEAD", "needs a Git repository")
 DOCKER = ("docker version", "needs a Docker engine")
 REGISTRY = ("docker pull debian:bookworm-slim", "cannot pull base images")
 MICROMAMBA = ("micromamba --version", "needs micromamba")
@@ -58,6 +61,7 @@ def checks(revision: str) -> Iterator[tuple[str, list[Prerequisite], list[str]]]
     yield "package-test/chart", [AS_ROOT, MICROMAMBA], [f"{package}chart KUBECONFIG="]
     binaries = "LEVERET_BIN_DIR=${CARGO_TARGET_DIR:-target}/release"
     yield "package-test/docker", [DOCKER], [f"make build && {package}docker {binaries}"]
+    yield "install", [GIT], ["make build-deps && scripts/install-test.sh"]
     yield "image-from-source", [DOCKER, REGISTRY], ["make image"]
 
     # Each commit gets its own seeds, and the same ones when it resumes.
