@@ -25,7 +25,7 @@ RUN make build && cd /target/release \
 
 FROM ${BINARIES} AS binaries
 
-# The load generator, which is the client in `make docker-test`.
+# The load generator, which is the client in `make package-test SUITE=docker`.
 FROM ${BASE_IMAGE} AS perf
 COPY --from=binaries /out/leveret-perf /usr/local/bin/
 RUN leveret-perf --help >/dev/null

@@ -571,7 +571,7 @@ fn shutdown_closes_connections_with_320() {
 }
 
 #[test]
-#[ignore = "needs a network interface other than loopback: make e2e-full"]
+#[ignore = "needs a network interface other than loopback: make test-full SUITE=e2e"]
 fn guest_is_restricted_to_loopback() {
     let address = local_address().expect("this machine has a non-loopback address");
     let port = free_port();

@@ -76,7 +76,7 @@ fn safe_with_wiped_nodes() {
     assert_eq!(result.states, 966_510);
 }
 
-/// Run with `make activation-check`. The state counts are lower bounds.
+/// Run with `make test-full SUITE=activation`. The state counts are lower bounds.
 #[test]
 #[ignore = "takes minutes: explores 15 million states"]
 fn safe_with_large_bounds() {
