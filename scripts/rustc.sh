@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Cargo compiles the crates of the workspace through this script (docs/adr/0081-build-profiles.md).
+# Cargo compiles the crates of the workspace through this script (docs/design/building.md).
 #
 # A unit test binary contains a second copy of its crate, and optimising that takes far longer than
 # running its tests. A profile cannot give it another optimisation level than the library has.

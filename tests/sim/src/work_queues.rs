@@ -1,4 +1,5 @@
-//! Checks order per key, concurrency, rates and pauses of work queues (ADR 0108).
+//! Checks order per key, concurrency, rates and pauses of work queues
+//! (`docs/design/queue-features.md`).
 //!
 //! A client cannot tell which messages a queue counts as unacknowledged, or when the queue made a
 //! delivery. The checks therefore use only what no fault changes:

@@ -1,4 +1,5 @@
-//! The history of the statistics of all objects, within a memory budget (ADR 0067).
+//! The history of the statistics of all objects, within a memory budget
+//! (`docs/design/administration.md`).
 //!
 //! ```text
 //!   sample    7     8     9     10 (latest)

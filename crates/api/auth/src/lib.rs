@@ -1,4 +1,4 @@
-//! Authentication and authorization backends (ADR 0073).
+//! Authentication and authorization backends (`docs/design/access.md`).
 //!
 //! ```text
 //!  Login ─► Authenticator ─► Principal ─► Access ─► the checks of the `metadata` crate

@@ -1,4 +1,4 @@
-//! How users share a capacity, such as that for connections or queues (ADR 0107).
+//! How users share a capacity, such as that for connections or queues (`docs/design/limits.md`).
 //!
 //! [`Usage::admits`] decides who may take more, and a [`Report`] names who holds the most.
 

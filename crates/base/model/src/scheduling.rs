@@ -1,5 +1,5 @@
 //! The settings that decide when a ready message may be delivered, and what a queue reports about
-//! them (ADR 0108).
+//! them (`docs/design/queue-features.md`).
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! The *cluster version*, which says what nodes may store and send (ADR 0115).
+//! The *cluster version*, which says what nodes may store and send (`docs/design/formats.md`).
 //!
 //! It is part of the metadata, and an operator raises it once every node supports the new one. Until
 //! then a newer release writes only what the older one reads, so that an upgrade can be undone.

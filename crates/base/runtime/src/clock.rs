@@ -1,4 +1,4 @@
-//! The node's copy of the cluster time, which all queues use (ADR 0084).
+//! The node's copy of the cluster time, which all queues use (`docs/design/cluster.md`).
 //!
 //! ```text
 //!  system clock   ──────────┐ stepped by an operator or NTP

@@ -1,4 +1,5 @@
-//! Sets [`runtime::clock`] from the clocks of all nodes, and saves it for the next boot (ADR 0084).
+//! Sets [`runtime::clock`] from the clocks of all nodes, and saves it for the next boot
+//! (`docs/design/cluster.md`).
 
 mod agreement;
 mod downtime;

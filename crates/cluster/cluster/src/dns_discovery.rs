@@ -1,4 +1,5 @@
-//! Finds the peers of an empty node in DNS, and decides whether it may bootstrap (ADR 0111).
+//! Finds the peers of an empty node in DNS, and decides whether it may bootstrap
+//! (`docs/design/cluster.md`).
 //!
 //! The node repeats a *round*: it resolves `cluster.discovery.addresses`, links to each node that
 //! answers there, and fetches the status of its peers. If it finds a cluster, it joins. If a round

@@ -1,4 +1,4 @@
-//! Read leases, by which a node knows that its metadata is current (ADR 0082).
+//! Read leases, by which a node knows that its metadata is current (`docs/design/outages.md`).
 //!
 //! ```text
 //!  holder ── renewal ─► leader ── confirms its leadership ─► grant with the commit index

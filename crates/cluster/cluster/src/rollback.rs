@@ -1,4 +1,4 @@
-//! Detects that the whole data directory was reverted to a snapshot (ADR 0101).
+//! Detects that the whole data directory was reverted to a snapshot (`docs/design/damage.md`).
 //!
 //! Such a directory is consistent in itself, so only other nodes can reveal it:
 //!

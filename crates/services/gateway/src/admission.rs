@@ -1,5 +1,5 @@
 //! Admits connections within the node's memory and file descriptors, and finds the user that holds
-//! the most (ADR 0107).
+//! the most (`docs/design/limits.md`).
 
 use std::sync::Arc;
 

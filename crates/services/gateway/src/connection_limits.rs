@@ -1,4 +1,4 @@
-//! Connection and channel limits, for the node and across the cluster (ADR 0050).
+//! Connection and channel limits, for the node and across the cluster (`docs/design/access.md`).
 //!
 //! Each node counts its own clients. When a user or vhost has a limit, the node first reserves a
 //! slot and then asks its peers for their counts. Of two clients that race on different nodes, at

@@ -71,7 +71,8 @@ impl ForcedSequence {
     /// Lists all risks. An empty list means that no data can be lost.
     ///
     /// Only the register shows that a copy is current. A comparison of the copies does not, because
-    /// the newest one may be gone, or belong to another incarnation (ADR 0032).
+    /// the newest one may be gone, or belong to another incarnation
+    /// (`docs/design/journal-pairs.md`).
     ///
     /// `None` in `copies` stands for an unreachable node or an unreadable state file.
     pub fn risks(&self, before: &RegisterView, copies: &[Option<LocalState>]) -> Vec<ForceRisk> {

@@ -39,7 +39,7 @@ pub struct RegisterView {
 }
 
 /// The copies that an operator chose to continue from by forcing a value. Copies with a lower
-/// sequence are stale; those with a higher sequence stay blocked (ADR 0032).
+/// sequence are stale; those with a higher sequence stay blocked (`docs/design/journal-pairs.md`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Adoption {
     /// The previous register incarnation that the copies belong to.

@@ -1,6 +1,5 @@
 //! Checks the structure of the documentation and the commands and paths that it mentions.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::repository::{TextFile, production_code, report, root, sources, text_files};
@@ -115,35 +114,10 @@ fn troubleshooting_quotes_messages_from_the_source() {
 }
 
 #[test]
-fn adrs_are_numbered_complete_and_indexed() {
-    let index = std::fs::read_to_string(root().join("docs/adr/README.md"))
-        .expect("failed to read the ADR index");
-    let mut numbers: BTreeMap<String, String> = BTreeMap::new();
-    let mut findings = Vec::new();
-    for file in text_files() {
-        let Some(name) = file.path.strip_prefix("docs/adr/") else { continue };
-        if name == "README.md" {
-            continue;
-        }
-        if !index.contains(&format!("]({name})")) {
-            findings.push(format!("{name} is not linked from docs/adr/README.md"));
-        }
-        let number: String = name.chars().take_while(char::is_ascii_digit).collect();
-        let title = file.text.lines().next().unwrap_or_default();
-        if number.len() != 4 || !title.starts_with(&format!("# {number} ")) {
-            findings
-                .push(format!("{name} and its title must start with the ADR number: {title:?}"));
-        }
-        for section in ["Context", "Decision", "Consequences", "Rejected"] {
-            if !file.text.contains(&format!("\n## {section}")) {
-                findings.push(format!("{name} has no section {section}"));
-            }
-        }
-        if let Some(other) = numbers.insert(number, name.to_owned()) {
-            findings.push(format!("{name} and {other} have the same number"));
-        }
-    }
-    report("invalid ADRs", &findings);
+fn design_manual_stays_short() {
+    let pages = documents().into_iter().filter(|page| page.path.starts_with("docs/design/"));
+    let words: usize = pages.map(|page| page.text.split_whitespace().count()).sum();
+    assert!(words <= 24_000, "docs/design has {words} words; the limit is 24,000");
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! Restricts a node that may have missed a change of users or permissions to diagnostics (ADR 0082).
+//! Restricts a node that may have missed a change of users or permissions to diagnostics
+//! (`docs/design/outages.md`).
 
 use admin_api::AdminApi;
 use axum::http::request::Parts;

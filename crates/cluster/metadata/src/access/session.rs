@@ -1,4 +1,4 @@
-//! The owners of MQTT sessions (ADR 0118).
+//! The owners of MQTT sessions (`docs/design/mqtt.md`).
 
 use model::mqtt::{OWNER_ARGUMENT, parse_session_queue, session_queues};
 

@@ -55,7 +55,7 @@ impl ClientClaim {
     }
 }
 
-/// A will that any node can publish (ADR 0118).
+/// A will that any node can publish (`docs/design/mqtt.md`).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredWill {
     /// Base64 of [`model::message::Message::encode_into`].

@@ -1,7 +1,8 @@
 //! Pure logic that decides when a group may hibernate.
 //!
 //! A hibernating group has no openraft instance and no tasks. Its log, vote and state machine are
-//! retained, so to Raft it is merely a slow node. See ADR 0040 for the safety argument.
+//! retained, so to Raft it is merely a slow node. See `docs/design/raft.md` for the safety
+//! argument.
 //!
 //! The leader hibernates first, once all connected members have caught up, and notifies the
 //! followers. They hibernate when their append sessions have ended. A group wakes only on use.

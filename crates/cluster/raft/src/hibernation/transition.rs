@@ -45,7 +45,8 @@ impl Transition {
 ///
 /// openraft starts every instance as a follower, because a restarted leader may have lost entries
 /// that its followers hold. It leads again once it receives its own committed vote, and then appends
-/// a no-op entry. That is safe only if the log holds every entry of the term; see ADR 0040.
+/// a no-op entry. That is safe only if the log holds every entry of the term; see
+/// `docs/design/raft.md`.
 async fn run_as_leader(raft: &Raft, vote: Vote) -> Result<(), String> {
     // A sole voter would otherwise campaign at once.
     raft.runtime_config().elect(false);

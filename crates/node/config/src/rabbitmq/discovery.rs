@@ -1,4 +1,4 @@
-//! Translates RabbitMQ's peer discovery backends (ADR 0111).
+//! Translates RabbitMQ's peer discovery backends (`docs/design/cluster.md`).
 
 use std::net::IpAddr;
 

@@ -1,4 +1,4 @@
-//! Decides which requeues are failures of their message (`docs/design/retries.md`).
+//! Decides which requeues are failures of their message (`docs/design/queue-features.md`).
 //!
 //! A consumer that goes away with several messages does not reveal which of them is to blame. They
 //! become *suspects*, and each gets a [trial](super::trial), in which a loss is its own.

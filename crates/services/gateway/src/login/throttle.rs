@@ -1,4 +1,4 @@
-//! Slows down password guessing by source address (ADR 0050).
+//! Slows down password guessing by source address (`docs/design/access.md`).
 //!
 //! Failures fill two leaky buckets: one for the source, and one for the source and user. The delay
 //! comes before the password check, so a client learns nothing by hanging up early.

@@ -1,4 +1,5 @@
-//! Records who owns a session, and keeps other users of its client ID apart from it (ADR 0118).
+//! Records who owns a session, and keeps other users of its client ID apart from it
+//! (`docs/design/mqtt.md`).
 
 use amq_protocol_types::{AMQPValue, FieldTable};
 use client_api::request::Error;

@@ -1,4 +1,5 @@
-//! Bounds the work that the node does at a time for MQTT clients that connect or leave (ADR 0117).
+//! Bounds the work that the node does at a time for MQTT clients that connect or leave
+//! (`docs/design/mqtt.md`).
 //!
 //! A request holds a *turn* only while the broker works on it, never while the client is awaited.
 

@@ -1,7 +1,8 @@
 //! The wills in the metadata, which every node with an MQTT listener publishes when they are due.
 //!
 //! A node claims the client ID before it publishes, and releases it afterwards. Its own failure and
-//! the return of the client are therefore handled like those of a connection (ADR 0118).
+//! the return of the client are therefore handled like those of a connection
+//! (`docs/design/mqtt.md`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -79,7 +79,7 @@ fn only_initial_member_activates_new_journal() {
     }
     assert_eq!(class(Some(-1), CopyState::None, true, true), CopyClass::Blank);
     assert_eq!(class(Some(1), CopyState::None, true, true), CopyClass::Blank);
-    // A journal that had data before it got a register (see ADR 0031).
+    // A journal that had data before it got a register (see `docs/design/journal-pairs.md`).
     assert_eq!(class(Some(0), valid(0), false, true), CopyClass::InSync);
     assert_eq!(class(Some(-1), valid(0), false, true), CopyClass::InSyncPeerClaim);
 }
@@ -124,7 +124,7 @@ fn quarantine_takes_precedence() {
 }
 
 /// A copy ahead of a forced value stays blocked even when the register reaches its sequence,
-/// because the histories have diverged (ADR 0032).
+/// because the histories have diverged (`docs/design/journal-pairs.md`).
 #[test]
 fn forced_value_starts_new_incarnation() {
     let previous = Incarnation(6);

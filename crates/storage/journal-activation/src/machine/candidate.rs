@@ -113,7 +113,7 @@ impl ActivationMachine {
     ///
     /// The read is valid only if this node still held the lock at that moment. Otherwise an open
     /// claim may not be abandoned but about to be committed by another node, and a copy that
-    /// persisted its sequence would wrongly appear in sync (ADR 0030).
+    /// persisted its sequence would wrongly appear in sync (`docs/design/journal-pairs.md`).
     fn revalidate(&mut self, view: &RegisterView, token: FencingToken, out: &mut Vec<Output>) {
         if view.holder != Some(token) {
             return self.on_lease_expired(out);

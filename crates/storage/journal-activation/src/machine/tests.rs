@@ -398,7 +398,7 @@ fn pairing_restored_journal_resets_state_file() {
     }
 }
 
-/// The initial member reactivates without operator intervention (ADR 0031).
+/// The initial member reactivates without operator intervention (`docs/design/journal-pairs.md`).
 #[test]
 fn interrupted_pairing_resumes() {
     for (register, expected) in [(0, IncrementStep::Claim), (-1, IncrementStep::RepairFile)] {
