@@ -97,10 +97,12 @@ pub struct TargetNode {
 }
 
 /// A number, or a word in its place.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema, derive_more::Display)]
 #[serde(untagged)]
 pub enum NumberOrText {
+    #[display("{_0}")]
     Number(u64),
+    #[display("{_0}")]
     Text(String),
 }
 
@@ -108,14 +110,5 @@ impl NumberOrText {
     /// Returns `number`, or else `text`.
     pub fn new(number: Option<u64>, text: &str) -> Self {
         number.map_or_else(|| Self::Text(text.to_owned()), Self::Number)
-    }
-}
-
-impl fmt::Display for NumberOrText {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Number(number) => number.fmt(f),
-            Self::Text(text) => text.fmt(f),
-        }
     }
 }

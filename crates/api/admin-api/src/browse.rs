@@ -18,6 +18,7 @@ use model::id::{QueueId, Seq};
 use model::message::Message;
 use model::time::Millis;
 use serde::{Deserialize, Serialize};
+use strum::VariantArray;
 
 /// A request for one page.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -32,7 +33,7 @@ pub struct BrowseQuery {
 }
 
 /// The state of a message in its queue. The last four are pending dead letters, by reason.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
 pub enum MessageState {
     Ready = 0,
     Unacknowledged = 1,
@@ -45,15 +46,7 @@ pub enum MessageState {
 
 impl MessageState {
     /// In the order of the discriminants, on which the encoding depends.
-    const ALL: [Self; 7] = [
-        Self::Ready,
-        Self::Unacknowledged,
-        Self::Delayed,
-        Self::Rejected,
-        Self::Expired,
-        Self::MaxLen,
-        Self::DeliveryLimit,
-    ];
+    const ALL: [Self; Self::VARIANTS.len()] = *Self::VARIANTS.first_chunk().unwrap();
 
     pub fn is_dead_letter(self) -> bool {
         !matches!(self, Self::Ready | Self::Unacknowledged | Self::Delayed)

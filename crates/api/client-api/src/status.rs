@@ -119,7 +119,8 @@ pub struct ConsumerStatus {
 }
 
 /// The protocol of a client listener.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum ClientProtocol {
     Amqp,
     Mqtt,
@@ -137,11 +138,7 @@ impl ClientProtocol {
 impl ClientProtocol {
     /// The value of `protocol` in logs.
     pub fn label(self) -> &'static str {
-        match self {
-            Self::Amqp => "amqp",
-            Self::Mqtt => "mqtt",
-            Self::Stomp => "stomp",
-        }
+        self.into()
     }
 }
 

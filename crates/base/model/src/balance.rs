@@ -1,11 +1,12 @@
 //! The account of a queue: every message that has entered it is still present or has left.
 
 use serde::{Deserialize, Serialize};
+use strum::VariantArray;
 
 use crate::discards::DiscardReason;
 
 /// How a message has left a queue. The numbers are part of stored formats.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, VariantArray)]
 pub enum Exit {
     /// Acknowledged by a consumer, or delivered with automatic acknowledgement.
     Acknowledged = 0,
@@ -27,23 +28,7 @@ pub enum Exit {
 }
 
 impl Exit {
-    pub const ALL: [Self; 15] = [
-        Self::Acknowledged,
-        Self::Moved,
-        Self::Rejected,
-        Self::Expired,
-        Self::MaxLen,
-        Self::DeliveryLimit,
-        Self::DeadLetteredRejected,
-        Self::DeadLetteredExpired,
-        Self::DeadLetteredMaxLen,
-        Self::DeadLetteredDeliveryLimit,
-        Self::Purged,
-        Self::Deleted,
-        Self::QueueDeleted,
-        Self::Unreadable,
-        Self::Retention,
-    ];
+    pub const ALL: [Self; Self::VARIANTS.len()] = *Self::VARIANTS.first_chunk().unwrap();
 
     /// The name in the HTTP API and in metrics.
     pub fn label(self) -> &'static str {

@@ -1,9 +1,13 @@
 //! The reasons for which the broker cancels a consumer.
 
 use serde::{Deserialize, Serialize};
+use strum::VariantArray;
 
 /// Why the broker cancelled a consumer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr, VariantArray,
+)]
+#[strum(serialize_all = "snake_case")]
 pub enum CancelReason {
     QueueDeleted,
     /// The node that hosts the queue is down.
@@ -17,22 +21,10 @@ pub enum CancelReason {
 }
 
 impl CancelReason {
-    pub const ALL: [Self; 5] = [
-        Self::QueueDeleted,
-        Self::QueueUnavailable,
-        Self::Disconnected,
-        Self::AccessRevoked,
-        Self::Timeout,
-    ];
+    pub const ALL: [Self; Self::VARIANTS.len()] = *Self::VARIANTS.first_chunk().unwrap();
 
     /// The value of `reason` in logs and metrics.
     pub fn label(self) -> &'static str {
-        match self {
-            Self::QueueDeleted => "queue_deleted",
-            Self::QueueUnavailable => "queue_unavailable",
-            Self::Disconnected => "disconnected",
-            Self::AccessRevoked => "access_revoked",
-            Self::Timeout => "timeout",
-        }
+        self.into()
     }
 }

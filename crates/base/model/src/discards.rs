@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use strum::VariantArray;
 
 use crate::cancel::CancelReason;
 use crate::flow::FlowReason;
@@ -11,13 +12,28 @@ use crate::message::Message;
 use crate::time::{Millis, Timestamp};
 
 /// Why the broker discarded a message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    strum::IntoStaticStr,
+    VariantArray,
+)]
+#[strum(serialize_all = "snake_case")]
 pub enum DiscardReason {
     /// Rejected by a consumer, in a queue without a dead letter exchange.
     Rejected,
     /// TTL exceeded, in a queue without a dead letter exchange.
     Expired,
     /// Dropped by `drop-head`, in a queue without a dead letter exchange.
+    #[strum(serialize = "maxlen")]
     MaxLen,
     /// Delivery limit exceeded, in a queue without a dead letter exchange.
     DeliveryLimit,
@@ -75,37 +91,7 @@ pub enum DiscardReason {
 }
 
 impl DiscardReason {
-    pub const ALL: [Self; 29] = [
-        Self::Rejected,
-        Self::Expired,
-        Self::MaxLen,
-        Self::DeliveryLimit,
-        Self::Unroutable,
-        Self::PublishRefused,
-        Self::QueueUnavailable,
-        Self::Purged,
-        Self::QueueDeleted,
-        Self::Unreadable,
-        Self::ConsumerGone,
-        Self::DirectReply,
-        Self::DeadLetterUnroutable,
-        Self::DeadLetterCycle,
-        Self::DeadLetterRefused,
-        Self::DelayedUnroutable,
-        Self::DelayedCancelled,
-        Self::Duplicate,
-        Self::StreamRetention,
-        Self::SessionOffline,
-        Self::TemporaryQueueSkipped,
-        Self::NoMajority,
-        Self::Shortage,
-        Self::Returned,
-        Self::Deleted,
-        Self::AccessRefused,
-        Self::Unsubscribed,
-        Self::InvalidTopic,
-        Self::PacketTooLarge,
-    ];
+    pub const ALL: [Self; Self::VARIANTS.len()] = *Self::VARIANTS.first_chunk().unwrap();
 
     /// The reasons for which a queue dead-letters, in the order of the queue state machine.
     pub const DEAD_LETTERED: [Self; 4] =
@@ -113,37 +99,7 @@ impl DiscardReason {
 
     /// The value of the `reason` label.
     pub fn label(self) -> &'static str {
-        match self {
-            Self::Rejected => "rejected",
-            Self::Expired => "expired",
-            Self::MaxLen => "maxlen",
-            Self::DeliveryLimit => "delivery_limit",
-            Self::Unroutable => "unroutable",
-            Self::PublishRefused => "publish_refused",
-            Self::QueueUnavailable => "queue_unavailable",
-            Self::Purged => "purged",
-            Self::QueueDeleted => "queue_deleted",
-            Self::Unreadable => "unreadable",
-            Self::ConsumerGone => "consumer_gone",
-            Self::DirectReply => "direct_reply",
-            Self::DeadLetterUnroutable => "dead_letter_unroutable",
-            Self::DeadLetterCycle => "dead_letter_cycle",
-            Self::DeadLetterRefused => "dead_letter_refused",
-            Self::DelayedUnroutable => "delayed_unroutable",
-            Self::DelayedCancelled => "delayed_cancelled",
-            Self::Duplicate => "duplicate",
-            Self::StreamRetention => "stream_retention",
-            Self::SessionOffline => "session_offline",
-            Self::TemporaryQueueSkipped => "temporary_queue_skipped",
-            Self::NoMajority => "no_majority",
-            Self::Shortage => "shortage",
-            Self::Returned => "returned",
-            Self::Deleted => "deleted",
-            Self::AccessRefused => "access_refused",
-            Self::Unsubscribed => "unsubscribed",
-            Self::InvalidTopic => "invalid_topic",
-            Self::PacketTooLarge => "packet_too_large",
-        }
+        self.into()
     }
 }
 
@@ -236,7 +192,7 @@ pub struct Publisher {
 }
 
 /// The type and dead-letter strategy of a source queue.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
 pub enum DeadLetterSource {
     /// A classic queue without a dead letter exchange.
     ClassicDisabled,
@@ -251,13 +207,7 @@ pub enum DeadLetterSource {
 }
 
 impl DeadLetterSource {
-    pub const ALL: [Self; 5] = [
-        Self::ClassicDisabled,
-        Self::ClassicAtMostOnce,
-        Self::QuorumDisabled,
-        Self::QuorumAtMostOnce,
-        Self::QuorumAtLeastOnce,
-    ];
+    pub const ALL: [Self; Self::VARIANTS.len()] = *Self::VARIANTS.first_chunk().unwrap();
 
     /// The metric labels used by RabbitMQ.
     pub fn labels(self) -> Vec<(&'static str, &'static str)> {

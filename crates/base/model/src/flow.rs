@@ -4,11 +4,12 @@ use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use strum::VariantArray;
 
 /// Why a publish waits or is nacked. `docs/limits.md` has a row for each reason.
 ///
 /// Peers exchange the position of a variant, so a new one goes last.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, VariantArray)]
 #[serde(rename_all = "snake_case")]
 pub enum FlowReason {
     /// The queue is filling the memory of a node that is close to `memory.limit`.
@@ -64,21 +65,7 @@ enum Class {
 
 impl FlowReason {
     /// Every reason. Counters are indexed by the position in this list.
-    pub const ALL: [Self; 13] = [
-        Self::MemoryShortage,
-        Self::DiskShortage,
-        Self::MemoryAlarm,
-        Self::DiskAlarm,
-        Self::StorageLimit,
-        Self::NoMajority,
-        Self::QueueUnavailable,
-        Self::PublishWindow,
-        Self::RoutingTime,
-        Self::MemoryPool,
-        Self::UnreadReplies,
-        Self::QueueFull,
-        Self::QueueDeleted,
-    ];
+    pub const ALL: [Self; Self::VARIANTS.len()] = *Self::VARIANTS.first_chunk().unwrap();
 
     /// This reason, caused by `queue`.
     pub fn of_queue(self, queue: &Arc<str>) -> FlowCause {

@@ -9,19 +9,57 @@ use serde::{Deserialize, Serialize};
 ///
 /// The same number identifies the queue's keyspace (see [`KeyspaceId`]).
 #[derive(
-    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+    Debug,
+    Clone,
+    Copy,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    derive_more::Display,
 )]
+#[display("queue#{_0}")]
 pub struct QueueId(pub u64);
 
 /// The records of one classic queue or Raft member in a journal. Never reused once deleted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    derive_more::Display,
+)]
+#[display("keyspace#{_0}")]
 pub struct KeyspaceId(pub u64);
 
 /// The sequence number of a message in its queue, strictly increasing in arrival order.
 ///
 /// A classic queue assigns consecutive numbers, which are also the keys in its keyspace. A
 /// quorum queue derives the number from the Raft index and the position within the entry.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    derive_more::Display,
+)]
+#[display("{_0}")]
 pub struct Seq(pub u64);
 
 impl Seq {
@@ -66,36 +104,25 @@ pub struct ConsumerId(pub u64);
 
 /// Identifies one incarnation of a node. Generated randomly when the data directory is created, so
 /// a node that loses its data gets a new ID even if it keeps its name.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    derive_more::Display,
+)]
+#[display("{_0:016x}")]
 pub struct NodeId(pub u64);
 
 impl From<QueueId> for KeyspaceId {
     fn from(queue: QueueId) -> Self {
         Self(queue.0)
-    }
-}
-
-impl fmt::Display for QueueId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "queue#{}", self.0)
-    }
-}
-
-impl fmt::Display for KeyspaceId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "keyspace#{}", self.0)
-    }
-}
-
-impl fmt::Display for Seq {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.0)
-    }
-}
-
-impl fmt::Display for NodeId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}", self.0)
     }
 }
 

@@ -214,8 +214,9 @@ impl GroupMode {
 pub struct GroupId(pub u64);
 
 /// Why the ready messages of a queue are not being delivered.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
 pub enum WaitReason {
     Paused,
     /// The queue has reached its delivery rate.
@@ -237,14 +238,7 @@ impl WaitReason {
 
     /// The name in the HTTP API and in metrics.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Paused => "paused",
-            Self::Rate => "rate",
-            Self::MaxUnacked => "max_unacked",
-            Self::Groups => "groups",
-            Self::Retries => "retries",
-            Self::Consumers => "consumers",
-        }
+        self.into()
     }
 }
 

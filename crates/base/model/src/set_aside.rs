@@ -1,6 +1,8 @@
 //! The names and reasons of messages that the broker sets aside instead of dropping them on its own
 //! (`docs/design/set-aside.md`).
 
+use strum::VariantArray;
+
 /// The internal quorum queue that stores the messages of one virtual host.
 pub const QUEUE: &str = "amq.set-aside";
 
@@ -18,7 +20,10 @@ pub const EXCLUSIVE_OWNER: &str = "exclusive";
 pub const REPLY_PRIORITY: u8 = 0;
 
 /// Why a message was set aside.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr, VariantArray,
+)]
+#[strum(serialize_all = "snake_case")]
 pub enum Reason {
     /// It exceeded the default delivery limit of a queue without a dead letter exchange.
     DeliveryLimit,
@@ -43,33 +48,11 @@ pub enum Reason {
 }
 
 impl Reason {
-    pub const ALL: [Self; 10] = [
-        Self::DeliveryLimit,
-        Self::DeadLetterUnroutable,
-        Self::DeadLetterCycle,
-        Self::DeadLetterRefused,
-        Self::PolicySkipped,
-        Self::DelayedUnroutable,
-        Self::UnverifiedExpiry,
-        Self::SessionExpired,
-        Self::NoQueue,
-        Self::UnclaimedReply,
-    ];
+    pub const ALL: [Self; Self::VARIANTS.len()] = *Self::VARIANTS.first_chunk().unwrap();
 
     /// The name in [`REASON_HEADER`] and in the HTTP API.
     pub fn label(self) -> &'static str {
-        match self {
-            Self::DeliveryLimit => "delivery_limit",
-            Self::DeadLetterUnroutable => "dead_letter_unroutable",
-            Self::DeadLetterCycle => "dead_letter_cycle",
-            Self::DeadLetterRefused => "dead_letter_refused",
-            Self::PolicySkipped => "policy_skipped",
-            Self::DelayedUnroutable => "delayed_unroutable",
-            Self::UnverifiedExpiry => "unverified_expiry",
-            Self::SessionExpired => "session_expired",
-            Self::NoQueue => "no_queue",
-            Self::UnclaimedReply => "unclaimed_reply",
-        }
+        self.into()
     }
 
     pub fn parse(label: &str) -> Option<Self> {

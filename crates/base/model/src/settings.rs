@@ -146,7 +146,8 @@ impl DelayedRetry {
 }
 
 /// Selects the requeues that are delayed (`x-delayed-retry-type`).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum RetryType {
     /// Requeues that count as a failed delivery (`failed`).
     Failed,
@@ -169,11 +170,7 @@ impl RetryType {
 
     /// The name that [`Self::parse`] accepts.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Failed => "failed",
-            Self::Returned => "returned",
-            Self::All => "all",
-        }
+        self.into()
     }
 }
 

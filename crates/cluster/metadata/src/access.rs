@@ -41,7 +41,8 @@ pub struct Access {
 }
 
 /// A class of operations on an exchange or queue.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum Right {
     /// Declare or delete.
     Configure,
@@ -54,11 +55,7 @@ pub enum Right {
 impl Right {
     /// Returns the name used in error messages.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Configure => "configure",
-            Self::Write => "write",
-            Self::Read => "read",
-        }
+        self.into()
     }
 }
 

@@ -8,7 +8,20 @@ use model::id::{KeyspaceId, QueueId};
 use serde::{Deserialize, Serialize};
 
 /// Identifies a Raft group; never reused. For a quorum queue the value equals the queue ID.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    derive_more::Display,
+)]
+#[display("group#{_0}")]
 pub struct GroupId(pub u64);
 
 impl GroupId {
@@ -42,11 +55,5 @@ impl GroupAddress {
 
     pub(crate) fn set(&self, group: GroupId) {
         self.0.store(group.0, Ordering::Release);
-    }
-}
-
-impl fmt::Display for GroupId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "group#{}", self.0)
     }
 }

@@ -135,13 +135,9 @@ impl fmt::Display for ResourceLimits {
 }
 
 /// Displays a byte count rounded down to MiB.
+#[derive(derive_more::Display)]
+#[display("{} MiB", self.0 >> 20)]
 struct Mebibytes(u64);
-
-impl fmt::Display for Mebibytes {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} MiB", self.0 >> 20)
-    }
-}
 
 /// Samples usage in such a way that a hanging disk does not delay the memory alarm.
 pub(crate) struct Sampler {

@@ -8,9 +8,11 @@ use super::keys::{self, Key};
 use super::value::{RawValue, Value};
 
 /// The source of a value. Variants are in increasing order of precedence.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
 pub enum Origin {
+    #[display("default")]
     Default,
+    #[display("{}:{line}", path.display())]
     File {
         /// The path as given by the user.
         path: Arc<PathBuf>,
@@ -18,23 +20,14 @@ pub enum Origin {
         line: usize,
     },
     /// The named environment variable.
+    #[display("environment {_0}")]
     Environment(String),
     /// A command-line option, usually `--set`.
+    #[display("command line")]
     CommandLine,
     /// Set at runtime through the HTTP API.
+    #[display("HTTP API")]
     Api,
-}
-
-impl fmt::Display for Origin {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Default => f.write_str("default"),
-            Self::File { path, line } => write!(f, "{}:{line}", path.display()),
-            Self::Environment(variable) => write!(f, "environment {variable}"),
-            Self::CommandLine => f.write_str("command line"),
-            Self::Api => f.write_str("HTTP API"),
-        }
-    }
 }
 
 /// A configuration error. Displays the origin, the key, the problem and the allowed values.

@@ -86,13 +86,15 @@ impl Removals {
 }
 
 /// The reason a message is dead-lettered or dropped.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum DeadLetterReason {
     /// A consumer rejected the message without requeueing it.
     Rejected = 0,
     /// The TTL elapsed.
     Expired = 1,
     /// A length limit was reached.
+    #[strum(serialize = "maxlen")]
     MaxLen = 2,
     /// The delivery limit was exceeded.
     DeliveryLimit = 3,
@@ -124,11 +126,6 @@ impl DeadLetterReason {
 
     /// The `reason` value in the `x-death` header.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Rejected => "rejected",
-            Self::Expired => "expired",
-            Self::MaxLen => "maxlen",
-            Self::DeliveryLimit => "delivery_limit",
-        }
+        self.into()
     }
 }

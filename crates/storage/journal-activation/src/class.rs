@@ -33,7 +33,8 @@ use crate::register::{Incarnation, Register, RegisterView};
 use crate::sequence::ActivationSequence;
 
 /// The status of a copy relative to the register.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum CopyClass {
     /// The copy contains every confirmed operation.
     InSync,
@@ -59,15 +60,7 @@ impl CopyClass {
 
     /// The name in the HTTP API and the CLI. `Display` adds the reason why a copy is blocked.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::InSync => "in_sync",
-            Self::InSyncOwnClaim => "in_sync_own_claim",
-            Self::InSyncPeerClaim => "in_sync_peer_claim",
-            Self::Stale => "stale",
-            Self::Blank => "blank",
-            Self::Incomplete => "incomplete",
-            Self::Blocked(_) => "blocked",
-        }
+        self.into()
     }
 }
 

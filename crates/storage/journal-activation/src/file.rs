@@ -33,7 +33,20 @@ const MAGIC: [u8; 4] = *b"LVAS";
 const VERSION: u8 = 1;
 
 /// Permanent identifier of a journal, chosen at random on creation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    derive_more::Display,
+)]
+#[display("{_0:032x}")]
 pub struct JournalUid(pub u128);
 
 /// An error from decoding a state file.
@@ -121,12 +134,6 @@ pub fn decode_any(bytes: &[u8]) -> Result<(JournalUid, StateRecord), StateFileEr
     };
     let journal = u128::from_be_bytes(*bytes[8..].first_chunk().expect("length was checked"));
     Ok((JournalUid(journal), StateRecord { state, incarnation }))
-}
-
-impl fmt::Display for JournalUid {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x}", self.0)
-    }
 }
 
 #[cfg(test)]

@@ -7,7 +7,8 @@ use crate::sequence::ActivationSequence;
 /// The value of a journal's register. Operators see a claim as a negative number.
 ///
 /// An increment takes two transitions: `Committed(i)`, `Claimed(i + 1)`, `Committed(i + 1)`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, derive_more::Display)]
+#[display("{}", self.signed())]
 pub enum Register {
     /// Copies at this sequence contain every confirmed operation.
     Committed(ActivationSequence),
@@ -98,12 +99,6 @@ impl Register {
             Self::Claimed(sequence) if sequence > local => TakeoverStatus::Pending,
             Self::Committed(_) | Self::Claimed(_) => TakeoverStatus::NotStarted,
         }
-    }
-}
-
-impl fmt::Display for Register {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.signed())
     }
 }
 

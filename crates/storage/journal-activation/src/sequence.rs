@@ -8,7 +8,10 @@ use serde::{Deserialize, Deserializer, Serialize};
 /// A counter that is incremented whenever a node starts to serve a journal without a backup.
 ///
 /// Ranges from 0 to [`Self::MAX`]. Only an operator command can decrease it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, derive_more::Display,
+)]
+#[display("{_0}")]
 pub struct ActivationSequence(u64);
 
 impl<'de> Deserialize<'de> for ActivationSequence {
@@ -49,11 +52,5 @@ impl ActivationSequence {
     pub fn next(self) -> Self {
         assert!(self < Self::MAX, "activation sequence overflow");
         Self(self.0 + 1)
-    }
-}
-
-impl fmt::Display for ActivationSequence {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.0)
     }
 }

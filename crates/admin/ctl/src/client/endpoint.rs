@@ -18,9 +18,11 @@ const DEFAULT_DATA_DIRS: [&str; 2] = ["./data", "/var/lib/leveret/data"];
 const DEFAULT_PORT: u16 = 15672;
 
 /// Where requests are sent.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, derive_more::Display)]
 pub(super) enum Endpoint {
+    #[display("{}", _0.display())]
     Socket(PathBuf),
+    #[display("{base}")]
     Url {
         /// The URL without `/api`.
         base: String,
@@ -124,15 +126,6 @@ impl Endpoint {
             lines.push(problem.clone());
         }
         CommandError::new(exit, lines.join("\n"))
-    }
-}
-
-impl fmt::Display for Endpoint {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Socket(path) => write!(f, "{}", path.display()),
-            Self::Url { base, .. } => f.write_str(base),
-        }
     }
 }
 

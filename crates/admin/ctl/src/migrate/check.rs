@@ -24,7 +24,8 @@ pub(super) struct Inventory {
 }
 
 /// An `Error` prevents the migration.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub(super) enum Level {
     Info = 0,
     Warning = 1,
@@ -33,11 +34,7 @@ pub(super) enum Level {
 
 impl Level {
     pub(super) fn as_str(self) -> &'static str {
-        match self {
-            Self::Info => "info",
-            Self::Warning => "warning",
-            Self::Error => "error",
-        }
+        self.into()
     }
 }
 

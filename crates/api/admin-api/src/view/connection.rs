@@ -67,7 +67,8 @@ impl ConnectionInfo {
 }
 
 /// The `state` field of a connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum ConnectionState {
     Running,
     /// Reading is paused because a publish waits for memory, disk space or a majority.
@@ -83,13 +84,7 @@ pub enum ConnectionState {
 impl ConnectionState {
     /// The name used by RabbitMQ.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Running => "running",
-            Self::Blocked => "blocked",
-            Self::Blocking => "blocking",
-            Self::Flow => "flow",
-            Self::Closing => "closing",
-        }
+        self.into()
     }
 }
 

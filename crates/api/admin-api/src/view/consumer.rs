@@ -31,7 +31,8 @@ pub struct ConsumerInfo {
 }
 
 /// The `activity_status` field of a consumer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum ConsumerActivity {
     /// A regular consumer.
     Up,
@@ -40,18 +41,14 @@ pub enum ConsumerActivity {
     /// A standby consumer of a single-active-consumer queue.
     Waiting,
     /// Suspended because it did not settle a delivery in time.
+    #[strum(serialize = "timeout")]
     TimedOut,
 }
 
 impl ConsumerActivity {
     /// The name used by RabbitMQ.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Up => "up",
-            Self::SingleActive => "single_active",
-            Self::Waiting => "waiting",
-            Self::TimedOut => "timeout",
-        }
+        self.into()
     }
 
     /// Whether the consumer receives deliveries.

@@ -148,7 +148,10 @@ impl QueueDepth {
 }
 
 /// The availability of a queue.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr,
+)]
+#[strum(serialize_all = "snake_case")]
 pub enum QueueState {
     #[default]
     Running,
@@ -188,10 +191,6 @@ impl QueueState {
 
     /// The name used by RabbitMQ.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Running => "running",
-            Self::Minority => "minority",
-            Self::Down => "down",
-        }
+        self.into()
     }
 }

@@ -47,8 +47,11 @@ impl Exchange {
 }
 
 /// The exchange type, which determines the routing algorithm.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, derive_more::Display,
+)]
 #[serde(rename_all = "snake_case")]
+#[display("{}", self.as_str())]
 pub enum ExchangeKind {
     /// Matches bindings whose key equals the routing key.
     Direct,
@@ -122,11 +125,5 @@ impl ExchangeKind {
             Self::Delayed => Self::parse(&arguments::string(arguments, "x-delayed-type")?),
             kind => Some(kind),
         }
-    }
-}
-
-impl fmt::Display for ExchangeKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
     }
 }

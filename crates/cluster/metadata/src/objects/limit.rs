@@ -3,8 +3,11 @@
 use serde::{Deserialize, Serialize};
 
 /// A resource limit that can be set on a vhost.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr,
+)]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum VhostLimit {
     MaxConnections,
     MaxQueues,
@@ -17,11 +20,7 @@ impl VhostLimit {
 
     /// Returns the name used in the HTTP API.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::MaxConnections => "max-connections",
-            Self::MaxQueues => "max-queues",
-            Self::MaxStorageBytes => "max-storage-bytes",
-        }
+        self.into()
     }
 
     pub fn parse(name: &str) -> Option<Self> {

@@ -3,6 +3,7 @@
 use model::mqtt::is_subscription_queue;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
+use strum::VariantArray;
 
 use crate::arguments;
 use crate::objects::Name;
@@ -59,8 +60,20 @@ impl Policy {
 }
 
 /// The object types that a policy applies to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Default,
+    Serialize,
+    Deserialize,
+    strum::IntoStaticStr,
+    VariantArray,
+)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
 pub enum ApplyTo {
     /// Exchanges and queues.
     #[default]
@@ -75,25 +88,11 @@ pub enum ApplyTo {
 
 impl ApplyTo {
     /// Every value, in the order in which RabbitMQ lists them.
-    pub const ALL: [Self; 6] = [
-        Self::All,
-        Self::Exchanges,
-        Self::Queues,
-        Self::ClassicQueues,
-        Self::QuorumQueues,
-        Self::Streams,
-    ];
+    pub const ALL: [Self; Self::VARIANTS.len()] = *Self::VARIANTS.first_chunk().unwrap();
 
     /// Returns the name used in the HTTP API.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::All => "all",
-            Self::Exchanges => "exchanges",
-            Self::Queues => "queues",
-            Self::ClassicQueues => "classic_queues",
-            Self::QuorumQueues => "quorum_queues",
-            Self::Streams => "streams",
-        }
+        self.into()
     }
 
     pub fn parse(name: &str) -> Option<Self> {
