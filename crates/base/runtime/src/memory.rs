@@ -106,7 +106,7 @@ macro_rules! table {
     };
 }
 
-// `docs/limits.md` repeats this table. It adds the send budget of replicated queues and the history
+// `docs/memory-pools.md` repeats this table. It adds the send budget of replicated queues and the history
 // of statistics, which have configuration keys instead of a share of the limit.
 table! {
     |limit, spare|
@@ -214,7 +214,7 @@ mod tests {
 
     #[test]
     fn the_manual_has_the_same_table() {
-        let page = include_str!("../../../../docs/limits.md");
+        let page = include_str!("../../../../docs/memory-pools.md");
         let (_, table) = page.split_once("| Name | Group | Share | MiB of 1 GiB |").unwrap();
         let documented: BTreeSet<_> = table
             .lines()
