@@ -44,6 +44,13 @@ fn run_runbook(section: &str, api: &Api, backup: &Path) -> String {
     String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
 }
 
+/// What an interrupted restore of the file leaves in its target: the checksum of the first frame.
+fn marker_of(path: &Path) -> serde_json::Value {
+    let file = fs::read(path).unwrap();
+    let number = |at: usize| u32::from_le_bytes(file[at..at + 4].try_into().unwrap());
+    json!({"value": format!("{:08x}-0", number(18 + number(10) as usize))})
+}
+
 #[track_caller]
 fn assert_fails(api: &Api, args: &[&str], path: &Path, reason: &str) {
     let output = leveretctl(api, &[args, &[path.to_str().unwrap()]].concat());
@@ -134,8 +141,7 @@ fn cluster_under_load_is_restored_into_one_node() {
     let mut target = ClusterBuilder::new().size(1).start();
     let output = run_runbook("Restore a backup", &target.api(0), &path);
     assert!(output.contains("journal 'j' will have no backup node"), "{output}");
-    let checksum = output.lines().find_map(|line| line.strip_prefix("checksum\t")).unwrap();
-    let marker = json!({"value": format!("{checksum}-0")});
+    let marker = marker_of(&path);
     assert_eq!(target.api(0).put("global-parameters/restore_in_progress", &marker).status, 201);
     run_runbook("Repeat an interrupted restore", &target.api(0), &path);
     assert_eq!(target.api(0).delete("journals/j").status, 400, "the journal has its queue");
@@ -367,8 +373,7 @@ fn restore_keeps_message_states_and_refuses_unsafe_input() {
     assert_eq!(restored.code, 0, "{restored:?}");
 
     // With the marker, the target looks as if the last request had failed.
-    let run_id = format!("{}-0", restored.stdout.split_whitespace().last().unwrap());
-    let marked = api.put("global-parameters/restore_in_progress", &json!({"value": run_id}));
+    let marked = api.put("global-parameters/restore_in_progress", &marker_of(&path));
     assert_eq!(marked.status, 201, "the password from the backup applies");
     assert!(api.post("restore/queues/%2F/work?run=old", &json!({})).reason().contains("replaced"));
     assert_fails(&api, &["restore", "--accept-message-loss"], &path, "Use --restart");

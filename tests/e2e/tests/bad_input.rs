@@ -190,6 +190,18 @@ fn unknown_method_is_540() {
 }
 
 #[test]
+fn bad_properties_are_502_also_for_a_queue_that_does_not_exist() {
+    let broker = Broker::start();
+    let mut client = broker.channel();
+    client.confirm_select(1).unwrap();
+    client.send(1, &Writer::method(60, 40).u16(0).short_str("").short_str("absent").u8(0)).unwrap();
+    // The flags announce a content type, which is missing.
+    client.write(&Writer::default().u16(60).u16(0).u64(0).u16(0x8000).frame(HEADER, 1)).unwrap();
+    assert_malformed_input_error(&broker, &client.await_failure(0), &[501, 502]);
+    broker.channel().round_trip(1).unwrap();
+}
+
+#[test]
 fn bad_table_is_502() {
     let broker = Broker::start();
     let tables: [&[u8]; 4] = [

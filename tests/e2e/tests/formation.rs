@@ -735,3 +735,14 @@ fn publishers_that_retry_towards_a_silent_node_are_held_and_others_are_not() {
     assert_eq!(api.post("exchanges/%2F/amq.default/publish", &message).status, 200);
     cluster.resume(silent);
 }
+
+#[test]
+fn a_node_with_only_its_configured_defaults_joins_without_a_reset() {
+    let builder = ClusterBuilder::new().size(2).joining_node(0, 0).joining_node(1, 1);
+    let mut cluster = builder.set("cluster.name", "shop").prepare();
+    cluster.node(0).start();
+    cluster.node(1).start();
+    let seed = format!("n0@{}", cluster.node(0).setting("listeners.peer"));
+    assert_eq!(leveretctl(&cluster.api(1), &["join_cluster", &seed]).error, "");
+    cluster.await_formed();
+}

@@ -158,11 +158,9 @@ fn login_by_alternative_name_with_a_restricted_cipher_suite() {
     let scratch = tempfile::tempdir().unwrap();
     let directory = scratch.path();
     // The other tests use ECDSA, so this one covers RSA in every role.
-    e2e::scenarios!(
-        self_sign_with_key_type(directory, "ca", "authority", RSA),
-        issue_with_key_type(directory, "server", "localhost", RSA),
-        issue_with_key_type(directory, "client", "unknown", RSA),
-    );
+    self_sign_with_key_type(directory, "ca", "authority", RSA);
+    issue_with_key_type(directory, "server", "localhost", RSA);
+    issue_with_key_type(directory, "client", "unknown", RSA);
     let port = free_port();
     let path = |name: &str| directory.join(name).display().to_string();
     let setup = NodeBuilder::new()

@@ -348,10 +348,20 @@ pub trait AdminApi: Nodes + Send + Sync {
 impl dyn AdminApi {
     /// Runs a request on the node that leads or hosts `queue`.
     pub async fn call_queue_server<R: Request>(&self, queue: QueueId, request: R) -> Outcome<R> {
+        Ok(self.call_server(queue, request).await?.0)
+    }
+
+    /// Also returns the name of the node.
+    async fn call_server<R: Request>(
+        &self,
+        queue: QueueId,
+        request: R,
+    ) -> Result<(R::Response, String), Refusal> {
         let server = self.find_server(queue).await.ok_or(BrowseError::NoLeader)?;
+        let name = self.state().node_name(server);
         let reply = self.send(server, request.into(), R::TIMEOUT).await;
-        let unreachable = |_| BrowseError::Unreachable(self.state().node_name(server));
-        Payload::decode_outcome(reply.map_err(unreachable)?)
+        let reply = reply.map_err(|_| BrowseError::Unreachable(name.clone()))?;
+        Ok((Payload::decode_outcome(reply)?, name))
     }
 
     /// Like [`Self::call_queue_server`], for a request whose `None` means that the node has stopped
@@ -361,7 +371,8 @@ impl dyn AdminApi {
         queue: QueueId,
         request: impl Request<Response = Option<T>>,
     ) -> Result<T, Refusal> {
-        Ok(self.call_queue_server(queue, request).await?.ok_or(BrowseError::NoLeader)?)
+        let (response, node) = self.call_server(queue, request).await?;
+        Ok(response.ok_or(BrowseError::NotServing(node))?)
     }
 
     /// Like [`AdminApi::send_audited`], and decodes the outcome.

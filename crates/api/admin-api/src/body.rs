@@ -15,8 +15,6 @@ pub mod messages;
 pub mod statistics;
 pub mod tail;
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use utoipa::ToSchema;

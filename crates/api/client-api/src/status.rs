@@ -131,7 +131,10 @@ impl ClientProtocol {
     /// Whether the broker has declared and bound `queue` for one consumer of this protocol, so that
     /// the bindings belong to that consumer.
     pub fn has_bound(self, queue: &str) -> bool {
-        self == Self::Stomp && queue.starts_with(crate::request::STOMP_SUBSCRIPTION_PREFIX)
+        match self {
+            Self::Stomp => queue.starts_with(crate::request::STOMP_SUBSCRIPTION_PREFIX),
+            Self::Amqp | Self::Mqtt => false,
+        }
     }
 }
 

@@ -25,7 +25,9 @@ impl MessageFilter {
     pub fn matches(&self, message: &Message, max_body_bytes: usize) -> bool {
         let has_header = |name: &str| {
             let Some(value) = message.header(name).filter(|_| name != "BCC") else { return false };
-            self.header_value.as_deref().is_none_or(|text| contains(value, text))
+            self.header_value
+                .as_deref()
+                .is_none_or(|text| message.check_properties().is_ok() && contains(value, text))
         };
         let body = &message.body()[..message.body().len().min(max_body_bytes)];
         self.routing_key.as_deref().is_none_or(|it| matches_topic(it, message.routing_key()))
@@ -34,7 +36,7 @@ impl MessageFilter {
     }
 }
 
-/// The recursion is bounded, because a published table has at most [`table::MAX_DEPTH`] levels.
+/// The recursion is bounded, because a valid table has at most [`table::MAX_DEPTH`] levels.
 fn contains(value: Value<'_>, text: &str) -> bool {
     match value.tag {
         b'S' | b'x' => memmem::find(value.bytes, text.as_bytes()).is_some(),

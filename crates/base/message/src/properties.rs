@@ -19,9 +19,9 @@ use crate::table::{self, TableError, Value};
 
 /// Reads and edits the properties of a message.
 ///
-/// Properties are validated once, where a message enters the node: from a publisher, from a backup
-/// or from the source of a shovel. The journal's checksums protect them afterwards, so reading them
-/// cannot fail.
+/// Properties are validated where a message enters the node: by the gateway for a publish, and when
+/// a backup is read. The journal's checksums protect them afterwards, so reading them cannot fail.
+/// A shovel's source checks all but the header table, which only its destination decodes.
 pub trait MessageExt {
     /// Validates the properties of a message that enters the node.
     fn check_properties(&self) -> Result<Properties<'_>, PropertiesError>;
@@ -270,11 +270,9 @@ impl<'a> Properties<'a> {
         table::get(self.headers?, name)
     }
 
-    /// Decodes the headers of a message that has been checked; see [`table::parse`].
+    /// Decodes the headers, if there are any and they are valid; see [`table::parse`].
     pub fn header_table(&self) -> Option<FieldTable> {
-        let parsed = table::parse(self.headers?);
-        debug_assert!(parsed.is_ok(), "the headers were not checked");
-        parsed.ok()
+        table::parse(self.headers?).ok()
     }
 
     /// The additional routing keys in a `CC` or `BCC` header. Non-string items are ignored.

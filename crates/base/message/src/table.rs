@@ -220,6 +220,8 @@ pub fn without_key(table: &[u8], name: &str) -> Vec<u8> {
         }
         start = end;
     }
+    // A shovel passes on values of unknown types, behind which no entry can be found.
+    kept.extend_from_slice(&table[start..]);
     kept
 }
 

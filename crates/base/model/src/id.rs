@@ -1,7 +1,5 @@
 //! Identifiers that remain valid across restarts.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 /// Identifies one incarnation of a queue. Assigned by the metadata state machine and never reused,

@@ -21,7 +21,7 @@ const FEATURES: &[Feature] = &[
     Feature {
         name: "dead letter policies of policymakers",
         version: model::version::V2,
-        is_used_by: |command| matches!(command, Command::PutPolicy(it) if it.owner.is_some()),
+        is_used_by: |command| matches!(command, Command::PutPolicy(it) | Command::PutOperatorPolicy(it) if it.owner.is_some()),
     },
     Feature {
         name: "messages that were set aside",

@@ -9,6 +9,8 @@
 
 mod automata;
 
+use std::sync::LazyLock;
+
 use fancy_regex::{Assertion, Expr, Regex, RegexBuilder};
 
 use self::automata::Automata;
@@ -19,6 +21,11 @@ const MAX_PATTERN_BYTES: usize = 4096;
 const MAX_COST: usize = 8192;
 /// Backtracking steps after which a name counts as not matching.
 const MAX_BACKTRACK_STEPS: usize = 10_000;
+
+/// `\N` and the flag `R`, which leave no trace in the syntax tree; see [`is_unsupported`].
+static UNSUPPORTED_TEXT: LazyLock<regex::Regex> = LazyLock::new(|| {
+    regex::Regex::new(r"(^|[^\\])(\\\\)*(\\N|\(\?[a-zA-Z-]*R[a-zA-Z-]*[:)])").expect("it is valid")
+});
 
 /// The reason an expression cannot be compiled.
 #[derive(Debug, thiserror::Error)]
@@ -81,7 +88,7 @@ impl Matcher {
         let expression = with_ascii_classes(expression);
         let invalid = |error| PatternError::Invalid(Box::new(error));
         let tree = Expr::parse_tree(&expression).map_err(invalid)?.expr;
-        if tree.has_descendant_or_self(is_unsupported) {
+        if tree.has_descendant_or_self(is_unsupported) || UNSUPPORTED_TEXT.is_match(&expression) {
             return Err(PatternError::Unsupported);
         }
         let cost = cost(&tree);
@@ -344,6 +351,17 @@ mod tests {
         ] {
             let error = Matcher::pattern(&expression).unwrap_err().to_string();
             assert!(error.contains("too complex"), "{expression}: {error}");
+        }
+    }
+
+    #[test]
+    fn constructs_that_older_nodes_refuse_are_refused() {
+        for expression in ["^*", r"a\N", r"\\\N", "(?R)a", "(?iR:a)", r"(a)\g<1>", r"\R", "(*FAIL)"]
+        {
+            assert!(Matcher::permission(expression).is_err(), "{expression}");
+        }
+        for (expression, name) in [(r"\\N", r"\N"), (r"\(?R\)", "R)"), (r"^a\Z", "a")] {
+            assert!(Matcher::permission(expression).unwrap().matches(name), "{expression}");
         }
     }
 }

@@ -49,6 +49,11 @@ impl VhostDefaults {
         if state.vhost(vhost).is_some() || state.global_parameter(RESTORE_PARAMETER).is_some() {
             return Vec::new();
         }
+        self.commands_for(vhost)
+    }
+
+    /// The commands that give a new vhost its defaults.
+    pub fn commands_for(&self, vhost: &Name) -> Vec<Command> {
         let matches =
             |it: &Group| Matcher::pattern(&it.vhost_pattern).is_ok_and(|it| it.matches(vhost));
         let first = self.limits.values().find(|group| matches(group));

@@ -1,6 +1,5 @@
 //! Group identifiers and addresses.
 
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 

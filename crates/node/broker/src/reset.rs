@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 use admin_api::stats_query::StatsQuery;
 use config::{Config, MIN_SECRET_LEN};
 use journal::{atomic_file, disk};
+use metadata::boot::INTERNAL_CLUSTER_ID;
 use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::address::{Peer, short_node_name};
@@ -62,7 +63,7 @@ async fn try_request(node: &Node, seed: Option<&str>, force: bool) -> Result<(),
     // The second check sees what clients have published until the drain.
     let is_agreed = force || is_pending(config);
     check_empty(node, is_agreed).await?;
-    if seed.is_some() && !is_agreed && has_definitions(&state) {
+    if seed.is_some() && !is_agreed && has_definitions(&state, config) {
         return Err(Refusal::precondition("joining deletes the definitions here; run reset first"));
     }
     if !is_joining {
@@ -83,16 +84,22 @@ async fn try_request(node: &Node, seed: Option<&str>, force: bool) -> Result<(),
     Ok(())
 }
 
-/// Whether the node has more than the user, virtual host and exchanges of its first start.
-fn has_definitions(state: &State) -> bool {
-    let is_used = |vhost: &str| {
-        state.exchanges(vhost).any(|it| !it.name.is_empty() && !it.name.starts_with("amq."))
-            || state.queue_count(vhost) + state.bindings(vhost).count() > 0
-            || state.policies(vhost).chain(state.operator_policies(vhost)).next().is_some()
-            || state.parameters(vhost).next().is_some()
-    };
-    state.users().count().max(state.vhosts().count()) > 1
-        || state.vhosts().any(|vhost| is_used(&vhost.name))
+/// Whether the node has other objects than its first start has made from the configuration.
+fn has_definitions(state: &State, config: &Config) -> bool {
+    let (vhost, user) =
+        (&*config.first_boot.vhost, config.first_boot.user.as_deref().unwrap_or(""));
+    let limits = state.operator_policies(vhost).count() + state.vhost_limits(vhost).count();
+    state.users().any(|it| &*it.name != user)
+        || state.vhosts().any(|it| &*it.name != vhost)
+        || state.exchanges(vhost).any(|it| !it.name.is_empty() && !it.name.starts_with("amq."))
+        || state.queue_count(vhost) + state.bindings(vhost).count() + state.policies(vhost).count()
+            > 0
+        || state.parameters(vhost).count() > 0
+        || state
+            .global_parameters()
+            .any(|it| ![INTERNAL_CLUSTER_ID, "cluster_name"].contains(&&*it.name))
+        || state.topic_permissions(vhost).count() + state.user_limits(user).count() > 0
+        || limits > config.vhost_defaults.commands_for(&vhost.into()).len()
 }
 
 /// Parses `NAME@ADDRESS:PORT`, or `rabbit@HOST` for a node that is named after its host.

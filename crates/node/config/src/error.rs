@@ -1,6 +1,5 @@
 //! Configuration errors and the origin of configuration values.
 
-use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 

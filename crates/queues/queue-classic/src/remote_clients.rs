@@ -304,6 +304,7 @@ impl ClassicQueues {
         number: u64,
         command: QueueCommand,
     ) {
+        use QueueCommand as C;
         let (queue, node) = (client.queue, client.to.node);
         let remote = || ReplyTo::Remote { client: Box::new(client.clone()), number };
         let reply_to = match command {
@@ -328,8 +329,14 @@ impl ClassicQueues {
             | QueueCommand::Count
             | QueueCommand::Purge
             | QueueCommand::Delete(_) => remote(),
-            // These commands have no reply.
-            _ => ReplyTo::None,
+            // These have no reply, or are sent only to queues with a Raft group.
+            C::Publish(_) | C::Settle { .. } | C::SettleFetched { .. } | C::Touch => ReplyTo::None,
+            C::Sent { .. } | C::Limit { .. } | C::Grant { .. } | C::Credit { .. } => ReplyTo::None,
+            C::Detach { .. } | C::ConnectionLost { .. } | C::Evict { .. } => ReplyTo::None,
+            C::Noop | C::Skipped | C::Progress(_) | C::ForgetKeys { .. } => ReplyTo::None,
+            C::Offsets(_) | C::CancelDelayed { .. } | C::Configure(_) | C::Tick => ReplyTo::None,
+            C::Forwarded(_) | C::Version(_) | C::Invalid { .. } => ReplyTo::None,
+            C::NodeRestarted { .. } | C::NodeLost { .. } => ReplyTo::None,
         };
         self.on_request(cx, queue, command, reply_to);
     }

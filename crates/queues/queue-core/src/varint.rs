@@ -114,7 +114,7 @@ mod tests {
             assert_eq!(reader.take_delta(1 << 40), Ok(number));
         }
         assert_eq!(reader.finish(), Ok(()));
-        assert_eq!(reader.take(), Err(DecodeError::Truncated));
+        assert_eq!(reader.take(), Err(INVALID_INTEGER));
     }
 
     #[test]
@@ -130,7 +130,7 @@ mod tests {
     fn overlong_varint_is_rejected() {
         let mut bytes = [0xff; 10];
         bytes[9] = 2;
-        assert_eq!(Reader::new(&bytes).take(), Err(DecodeError::Value("integer out of range")));
+        assert_eq!(Reader::new(&bytes).take(), Err(INVALID_INTEGER));
         assert!(Reader::new(&[0x80; 11]).take().is_err());
         assert_eq!(Reader::new(&[0x80; 9]).take(), Err(DecodeError::Truncated));
         assert_eq!(Reader::new(&[1, 2]).finish(), Err(DecodeError::Length(2)));

@@ -10,8 +10,9 @@
 //!  bodies: cache ◄─ `body_reads` from the journal ◄─ `fetch` from other replicas
 //! ```
 //!
-//! Each part keeps its state private, and reports its own deadline. What only a leader has is in
-//! [`LeaderState`], and is dropped with the term. `deferral` lets acknowledgements wait for the next
+//! The parts share the state machine and the bodies. Each keeps the rest of its state private, and
+//! reports its deadline to [`Replica::next_deadline`]. What only a leader has is in [`LeaderState`],
+//! and is dropped with the term. `deferral` lets acknowledgements wait for the next
 //! entry, and `delivery_priority` lets confirms wait for deliveries.
 
 mod apply;
@@ -98,9 +99,9 @@ pub(crate) struct Replica {
     /// The last term in which this replica was leader since the node booted.
     last_leader_term: Option<u64>,
     outputs: Vec<Output>,
-    /// Locations of the consumers that the current entry removes, needed for the outputs that
+    /// The nodes of the consumers that the current entry removes, needed for the outputs that
     /// precede the removal.
-    removed_consumers: BTreeMap<ConsumerId, (NodeBoot, bool)>,
+    removed_consumers: BTreeMap<ConsumerId, NodeBoot>,
     reads: BodyReads,
     /// All applied entries are durable locally once the journal has synced this LSN.
     applied_lsn: journal::op::Lsn,
@@ -355,7 +356,7 @@ impl Replica {
         }
     }
 
-    /// When deferred commands or held confirms are due.
+    /// When deferred commands or held confirms are due. A stopped replica would never clear them.
     pub(crate) fn flush_deadline(&self) -> Option<Timestamp> {
         let leader = self.leader.as_ref().filter(|_| self.stop_reason.is_none())?;
         leader.proposals.deferral_deadline().into_iter().chain(leader.responses.deadline()).min()
@@ -393,7 +394,7 @@ impl Replica {
     }
 
     /// Submits a tick if one is due, and clears the retry timers that are due. [`Self::poll`] then
-    /// performs the retries.
+    /// performs the retries. A query also calls this, so it must be cheap and repeatable.
     pub(crate) fn run_timers(&mut self, now: Timestamp) {
         if let Some(LeaderState { proposals, .. }) = &mut self.leader
             && proposals.tick_deadline(&self.machine).is_some_and(|deadline| deadline <= now)

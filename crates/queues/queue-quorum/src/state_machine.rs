@@ -75,7 +75,7 @@ pub struct QueueStateMachine {
     /// The highest entry timestamp so far, which keeps time monotonic.
     timestamp: Timestamp,
     /// The queue was deleted, and its leader's node is about to remove it from the metadata. Until
-    /// then, requests find no queue. Publishes are answered with [`Reply::Stopped`]; the
+    /// then, requests find no queue. Publishes are answered with `Reply::Stopped`; the
     /// publisher's node confirms them after the removal.
     is_deleted: bool,
     subscriptions: BTreeMap<ConsumerId, ConsumerSpec>,

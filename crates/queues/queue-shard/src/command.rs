@@ -275,7 +275,8 @@ impl ConfirmTarget {
     }
 
     /// Whether a publish is confirmed without a temporary queue that cannot be reached. The rule is
-    /// that for a deleted queue, except that a shovel must not repeat a message for its other queues.
+    /// that for a deleted queue, except that a client that moves messages must not repeat one for
+    /// its other queues.
     pub(crate) fn may_skip_queue(&self, connection: Option<&ConnectionHandle>) -> bool {
         self.accepts_deleted_queue(connection.filter(|_| !matches!(self, Self::Fanout(_))))
     }

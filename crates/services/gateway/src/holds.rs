@@ -83,8 +83,8 @@ impl Gateway {
         Some((cause, targets.iter().filter(|target| refusal(target).is_none()).copied().collect()))
     }
 
-    /// Without a confirm, a refused message would be lost. A shovel would send it again, also to the
-    /// queues that have accepted it.
+    /// Without a confirm, a refused message would be lost. A client that moves messages would send
+    /// it again, also to the queues that have accepted it.
     fn accepts_nack(&self, publish: &Publish) -> bool {
         publish.confirm.is_some()
             && !self.record.handle.policy().moves_messages

@@ -49,8 +49,8 @@ impl Gateway {
         let is_shovel = client_name.as_ref().is_some_and(|it| it.starts_with(SHOVEL_NAME_PREFIX));
         self.record.handle.set_policy(match protocol {
             ClientProtocol::Mqtt => PublisherPolicy::MQTT,
-            _ if is_shovel => PublisherPolicy::SHOVEL,
-            _ => PublisherPolicy::default(),
+            ClientProtocol::Amqp | ClientProtocol::Stomp if is_shovel => PublisherPolicy::SHOVEL,
+            ClientProtocol::Amqp | ClientProtocol::Stomp => PublisherPolicy::default(),
         });
         let client_id = property("client_id").filter(|_| protocol == ClientProtocol::Mqtt);
         self.client_name = client_name.or_else(|| client_id.clone());

@@ -393,6 +393,7 @@ impl Gateway {
     /// tell the publisher.
     pub(super) fn refuse_outdated(&mut self, publish: &Publish) -> Result<(), Error> {
         publish.confirm.ok_or_else(|| self.outdated_error())?;
+        parse_properties(&publish.message)?;
         self.discard(&publish.message, DiscardReason::NoMajority, 1);
         self.nack(publish, FlowReason::NoMajority.into());
         Ok(())

@@ -65,7 +65,8 @@ impl Gateway {
             && state.has_safeguards()
             && !queue.starts_with(reply_to::ADDRESS_PREFIX)
             && !departed.contains(vhost, queue);
-        let properties = is_lost.then(|| message.properties())?;
+        // This can precede the publish, which refuses invalid properties.
+        let properties = is_lost.then(|| message.check_properties())?.ok()?;
         let is_reply = properties.correlation_id.is_some() && properties.reply_to.is_none();
         let reason = if is_reply { Reason::UnclaimedReply } else { Reason::NoQueue };
         (!properties.is_transient()).then_some(reason)

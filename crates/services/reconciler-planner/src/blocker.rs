@@ -1,7 +1,5 @@
 //! The conditions that prevent a reconciliation step.
 
-use std::fmt;
-
 use model::time::Millis;
 
 use crate::observed::NodeLabel;

@@ -1,7 +1,5 @@
 //! A single reconciliation step.
 
-use std::fmt;
-
 use model::id::NodeId;
 
 use crate::observed::NodeLabel;

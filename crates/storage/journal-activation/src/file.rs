@@ -18,8 +18,6 @@
 //! sector, so that this needs no disk space. A file that fails to decode is never treated as that of
 //! a new copy.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 use crate::copy_state::{CopyState, StateRecord};

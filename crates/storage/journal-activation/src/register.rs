@@ -1,7 +1,5 @@
 //! The cluster-wide register that stores a journal's coordinated activation sequence.
 
-use std::fmt;
-
 use crate::sequence::ActivationSequence;
 
 /// The value of a journal's register. Operators see a claim as a negative number.

@@ -1,7 +1,5 @@
 //! The activation sequence of a journal.
 
-use std::fmt;
-
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 

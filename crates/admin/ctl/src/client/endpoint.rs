@@ -1,9 +1,9 @@
 //! Chooses between the control socket of a local node and a URL.
 
+use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use std::{fmt, io};
 
 use ureq::http::Uri;
 use ureq::unversioned::resolver::DefaultResolver;

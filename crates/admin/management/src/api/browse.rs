@@ -364,7 +364,8 @@ async fn scan(
 /// The encoded headers without `BCC`, which consumers must not see.
 fn visible_headers(message: &Message) -> Option<Vec<u8>> {
     let headers = message.headers()?;
-    (headers.len() <= MAX_HEADER_BYTES).then(|| message::table::without_key(headers, "BCC"))
+    let is_shown = headers.len() <= MAX_HEADER_BYTES && message.check_properties().is_ok();
+    is_shown.then(|| message::table::without_key(headers, "BCC"))
 }
 
 /// Returns the state and the dead-letter reason, named as in `x-death`.
@@ -417,6 +418,6 @@ pub(super) fn encode_payload(body: &[u8]) -> (String, PayloadEncoding) {
 
 /// Parses the properties of one message at a time, because they are much larger once parsed.
 fn serialize_properties<S: Serializer>(encoded: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
-    let parsed = Properties::parse(encoded).map_err(serde::ser::Error::custom)?;
+    let parsed = Properties::parse_unchecked(encoded).map_err(serde::ser::Error::custom)?;
     properties::to_json(&parsed).serialize(serializer)
 }

@@ -136,7 +136,7 @@ fn stats_query(queues: &[&Queue]) -> StatsQuery {
 async fn assess(cx: &RequestContext, removal: Removal) -> ApiResult<Assessment> {
     let [vhost, name] = ["vhost", "name"].map(|key| cx.param(key).unwrap_or_default());
     let value = cx.param("component").and(cx.body.get("value")).and_then(Value::as_object);
-    let policy = || policies::parse(value.unwrap_or(&cx.body), vhost, name);
+    let policy = || policies::requested(cx, value.unwrap_or(&cx.body));
     let commands = match removal {
         Removal::Shovel => return Ok(of_shovel(cx, vhost, name).await),
         Removal::DeleteOperatorPolicy if cx.param("component") == Some(SHOVEL) => {

@@ -82,12 +82,8 @@ async fn get_regular(cx: RequestContext) -> ApiResult {
     responses((status = 201), (status = 204)))]
 async fn put_regular(cx: RequestContext) -> ApiResult<Response> {
     let [vhost, name] = cx.params();
-    let mut policy = parse(&cx.body, vhost, name)?;
+    let policy = requested(&cx, &cx.body)?;
     authorize(&cx, vhost, name, Some(&policy)).await?;
-    if !cx.user.is_administrator() {
-        let redirects = policy.definition.contains_key("dead-letter-exchange");
-        policy.owner = redirects.then(|| cx.actor.as_str().into());
-    }
     let is_new = cx.submit(Command::PutPolicy(policy)).await?;
     let warning = describe_skipped(&cx.node.state(), vhost, name).map(|text| [(WARNING, text)]);
     Ok((warning, ApiResponse::for_put(is_new)).into_response())
@@ -193,6 +189,17 @@ pub(super) async fn remove_operator(cx: &RequestContext, vhost: &str, name: &str
     let command = Command::DeleteOperatorPolicy { vhost: vhost.into(), name: name.into() };
     cx.submit(command).await?;
     Ok(ApiResponse::NoContent)
+}
+
+/// The policy that a request would set.
+pub(super) fn requested(cx: &RequestContext, body: &JsonObject) -> ApiResult<Policy> {
+    let [vhost, name] = ["vhost", "name"].map(|key| cx.param(key).unwrap_or_default());
+    let mut policy = parse(body, vhost, name)?;
+    if !cx.user.is_administrator() {
+        let redirects = policy.definition.contains_key("dead-letter-exchange");
+        policy.owner = redirects.then(|| cx.actor.as_str().into());
+    }
+    Ok(policy)
 }
 
 /// Parses a policy from a request body or a definitions entry.

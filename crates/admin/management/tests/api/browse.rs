@@ -74,8 +74,9 @@ async fn search_matches_all_filters_and_hides_bcc() {
     for (query, ids) in [
         ("header=k", json!(["2", "3"])),
         ("header=k&header_value=alu", json!(["2"])),
-        ("header=k&header_value=%22count%22:7", json!(["3"])),
-        ("routing_key=ke", json!(["1"])),
+        ("header=k&header_value=7", json!(["3"])),
+        ("routing_key=key.%23", json!(["1"])),
+        ("routing_key=ke", json!([])),
         ("body=a+needle&truncate=1", json!(["2", "3"])),
         ("body=needle&routing_key=key", json!([])),
         ("state=dead_letter", json!([])),
@@ -120,7 +121,8 @@ async fn hostile_headers_do_not_fail_a_page() {
     assert_eq!(browse(&api, "header=k&header_value=x").await, json!([[], 6, null]));
     let page = api.get("queues/%2F/q/messages").await.json;
     assert_eq!(page["items"][4]["properties"]["headers"]["k"], Value::Null);
-    assert_eq!(page["items"][5]["headers_omitted"], true);
+    let omitted: Vec<_> = (1..=5).map(|index| &page["items"][index]["headers_omitted"]).collect();
+    assert_eq!(omitted, [true, true, true, false, true]);
 }
 
 #[tokio::test(start_paused = true)]

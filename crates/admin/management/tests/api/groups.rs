@@ -25,7 +25,7 @@ async fn groups_are_selected_and_described() {
     let api = with_keys("quorum", b"a\xffb").await;
     let groups = api.get(GROUPS).await.json;
     let expected = json!({
-        "id": "0000000000000061", "key": "a", "key_encoding": "string", "key_truncated": false,
+        "id": "ca978112ca1bbdca", "key": "a", "key_encoding": "string", "key_truncated": false,
         "messages_ready": 3, "messages_unacknowledged": 2, "messages_delayed": 1,
         "oldest_id": "1", "oldest_age_ms": 500, "due_at": null, "blocked_since": 1200,
         "parked_id": null,
@@ -57,7 +57,7 @@ async fn a_deletion_reports_the_ids_that_it_did_not_find() {
 
 #[tokio::test]
 async fn a_group_is_deleted_up_to_its_last_message_and_the_oldest_goes_last() {
-    for body in [json!({"group": "a"}), json!({"group_id": "0000000000000061"})] {
+    for body in [json!({"group": "a"}), json!({"group_id": "ca978112ca1bbdca"})] {
         let api = with_keys("quorum", b"abaaaab").await;
         assert_eq!(api.post(DELETE, body).await.json, json!({"deleted": 5}));
         assert_eq!(api.node.deleted_ids(), [3, 5, 4, 6, 1]);

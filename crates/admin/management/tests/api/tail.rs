@@ -16,6 +16,7 @@ fn tapped(at: u64, key: &str) -> TappedMessage {
         at,
         routing_key: key.into(),
         publisher: Some(publisher),
+        properties: vec![0, 0],
         ..TappedMessage::default()
     }
 }

@@ -108,7 +108,8 @@ pub struct PolicySettings {
     /// Of the matching policies, the one with the highest priority applies.
     #[serde(default)]
     pub priority: i64,
-    /// The policymaker who has set the dead letter keys, which then skip the private queues of others.
+    /// The policymaker who has set the dead letter keys, which then skip exclusive queues and MQTT
+    /// sessions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
 }

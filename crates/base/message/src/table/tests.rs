@@ -135,3 +135,8 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn removal_keeps_what_follows_an_unknown_type() {
+    assert_eq!(without_key(b"\x01aV\x01bz\x01cV", "a"), b"\x01bz\x01cV");
+}

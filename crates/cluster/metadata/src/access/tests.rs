@@ -337,7 +337,7 @@ fn policymaker_redirects_no_private_queue_of_others_and_no_other_exchange() {
     let both = (Some("x"), Some("mine"));
     for (name, user, is_exclusive, argument, expected) in [
         ("shared", "other", false, None, both),
-        ("own-replies", "team", true, None, both),
+        ("of-a-namesake", "team", true, None, (None, None)),
         ("replies", "other", true, None, (None, None)),
         ("mqtt-subscription-aqos1", "other", false, None, (None, None)),
         ("same-exchange", "other", false, Some("x"), both),

@@ -1,7 +1,5 @@
 //! Exchanges and exchange types.
 
-use std::fmt;
-
 use amq_protocol_types::FieldTable;
 use serde::{Deserialize, Serialize};
 

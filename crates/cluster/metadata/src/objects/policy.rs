@@ -22,7 +22,7 @@ pub struct Policy {
     pub definition: Map<String, Value>,
     /// Only the matching policy with the highest priority applies.
     pub priority: i64,
-    /// The policymaker who has set the dead letter keys. `None` for an administrator.
+    /// The policymaker who has set the dead letter keys, which are then confined.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<Name>,
 }
@@ -43,10 +43,12 @@ impl Policy {
     /// The definition, without the keys by which its owner would take the messages of `queue`.
     pub(crate) fn definition_for(&self, queue: &Queue) -> Map<String, Value> {
         let mut definition = self.definition.clone();
-        let Some(owner) = &self.owner else { return definition };
-        // No permission lets a user read another's exclusive queue or MQTT session.
-        let is_private = queue.exclusive_owner.is_some() || is_subscription_queue(&queue.name);
-        if is_private && *owner != queue.user_who_performed_action {
+        if self.owner.is_none() {
+            return definition;
+        }
+        // No permission lets a user read another's exclusive queue or MQTT session. A queue records
+        // only the name of its user, who may belong to another backend than the policy's owner.
+        if queue.exclusive_owner.is_some() || is_subscription_queue(&queue.name) {
             definition.retain(|key, _| !key.starts_with("dead-letter-"));
         }
         // The owner's permission was checked only for the exchange that the policy names.

@@ -1,7 +1,5 @@
 //! The metadata record of a queue.
 
-use std::fmt;
-
 use amq_protocol_types::FieldTable;
 use model::id::{ConnectionId, KeyspaceId, NodeId, QueueId};
 use serde::{Deserialize, Serialize};

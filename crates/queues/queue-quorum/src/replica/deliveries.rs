@@ -3,6 +3,9 @@
 //! An event whose body is not cached holds up the later ones until `body_reads` has loaded it. The
 //! state machine may release that message meanwhile, such as one for a consumer that acknowledges
 //! nothing. Its record is then kept until the event has been sent or dropped.
+//!
+//! Only quorum queues deliver this way. The consumers of a stream read for themselves
+//! (`crate::stream`), and classic queues have `delivery.rs` in `queue-classic`.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -91,8 +94,7 @@ impl Replica {
         let Some(leader) = &self.leader else { return false };
         let subscribed =
             self.machine.subscriptions().get(&consumer).map(|subscription| subscription.node_boot);
-        let location =
-            subscribed.or_else(|| self.removed_consumers.get(&consumer).map(|(boot, _)| *boot));
+        let location = subscribed.or_else(|| self.removed_consumers.get(&consumer).copied());
         location.is_some_and(|boot| !leader.deliveries.unattached.contains(&boot))
     }
 
@@ -143,7 +145,7 @@ impl Replica {
             ) => {
                 tracing::trace!(target: "message_path", "deliver");
                 let removed = self.removed_consumers.get(&consumer).copied();
-                let Some((boot, _)) = removed.or_else(|| self.machine.consumer_location(consumer))
+                let Some(boot) = removed.or_else(|| self.machine.consumer_location(consumer))
                 else {
                     return;
                 };
@@ -166,6 +168,9 @@ impl Replica {
     }
 
     /// The message as its consumer sees it: a redelivery carries its non-zero counters as headers.
+    ///
+    /// Later entries may have been applied since the delivery was decided. A value that they can
+    /// change must therefore travel in [`Outgoing`], as `failures` does.
     fn prepare_delivery(
         &self,
         message: Message,

@@ -14,12 +14,10 @@ use crate::state_machine::store::{Context, Owner};
 use super::{Output, QueueStateMachine};
 
 impl QueueStateMachine {
-    /// The node boot and `no_ack` flag of a subscribed or cancelled consumer.
-    pub(crate) fn consumer_location(&self, consumer: ConsumerId) -> Option<(NodeBoot, bool)> {
-        match self.subscriptions.get(&consumer) {
-            Some(spec) => Some((spec.node_boot, spec.acks.no_ack())),
-            None => self.store.cancelled_owner(consumer).map(|(boot, _)| (boot, false)),
-        }
+    /// The node of a subscribed or cancelled consumer.
+    pub(crate) fn consumer_location(&self, consumer: ConsumerId) -> Option<NodeBoot> {
+        let subscribed = self.subscriptions.get(&consumer).map(|spec| spec.node_boot);
+        subscribed.or_else(|| self.store.cancelled_owner(consumer).map(|(boot, _)| boot))
     }
 
     /// The connections that have consumers or unsettled messages. May contain duplicates.

@@ -44,8 +44,8 @@ pub enum Output {
     Attached { sender: NodeBoot, number: u64, unknown: Vec<ConsumerId> },
     /// The first offset of a stream consumer.
     Started { consumer: ConsumerId, offset: u64 },
-    /// A consumer was removed. `previous` holds its node boot and `no_ack` flag.
-    Unsubscribed { consumer: ConsumerId, previous: Option<(NodeBoot, bool)> },
+    /// A consumer was removed. `previous` is its node, if it had one.
+    Unsubscribed { consumer: ConsumerId, previous: Option<NodeBoot> },
     /// The sender's commands `first..=last` have been applied.
     Applied { sender: NodeBoot, first: u64, last: u64 },
     /// A command is missing. The sender must resend from `expected`.
@@ -54,7 +54,8 @@ pub enum Output {
     Malformed(DecodeError),
 }
 
-/// A message fetched with `basic.get`.
+/// A message fetched with `basic.get`. Snapshots store it until it is settled, so a new field needs
+/// a new version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GetDelivery {
     pub sender: NodeBoot,

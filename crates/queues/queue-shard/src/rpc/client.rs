@@ -13,7 +13,9 @@
 //!
 //! A command stays in `resend_buffer` until the leader reports it as applied. A publish is then
 //! confirmed, or moves to `after_deletion` if the queue was deleted. A request moves to
-//! `awaiting_reply`. The caller only reports who leads the queue; `failover` decides what the loss
+//! `awaiting_reply`. `publishes` lists where a publish can wait.
+//!
+//! The caller only reports who leads the queue; `failover` decides what the loss
 //! of a leader means for the commands and consumers, and `retry` has the rules for each command.
 //!
 //! # Attaching
@@ -35,6 +37,7 @@
 
 pub(super) mod failover;
 mod outage;
+mod publishes;
 mod query;
 pub mod retry;
 pub mod waiter;
@@ -81,8 +84,6 @@ const RESEND_TIMEOUT: Millis = Millis(5000);
 /// How long to wait for a leader to announce itself before using the *hint*, the leader that the
 /// local replica reports.
 const LEADER_HINT_DELAY: Millis = Millis(1000);
-/// How often the publishes without a timeout are checked for publishers that have left.
-const ABANDONED_CHECK_INTERVAL: Millis = Millis(1000);
 /// An answered command stays until all earlier ones are durable. Behind this many commands, the
 /// reply to a poll is delayed, so that a stalled disk cannot make them pile up at full speed.
 const MAX_UNACKNOWLEDGED: usize = 8192;
@@ -320,21 +321,6 @@ impl QueueClient {
     pub fn is_backlogged(&self, now: Timestamp) -> bool {
         let oldest = self.resend_buffer.pending().next();
         oldest.is_some_and(|pending| now >= pending.submitted_at + RESEND_TIMEOUT)
-    }
-
-    /// The connection of each pending publish.
-    pub(super) fn publishers(&self) -> impl Iterator<Item = &Arc<ConnectionHandle>> {
-        let pending = self.parked.iter().chain(self.resend_buffer.pending());
-        pending.filter_map(|pending| match &pending.waiter {
-            Waiter::Publisher(publish) => publish.connection.as_ref(),
-            _ => None,
-        })
-    }
-
-    /// The size of each pending publish and when it was submitted, oldest first.
-    pub(super) fn waiting_publishes(&self) -> impl Iterator<Item = (usize, Timestamp)> {
-        let pending = self.resend_buffer.pending().chain(&self.parked);
-        pending.filter(|it| it.is_publish()).map(|it| (it.command.size_hint(), it.submitted_at))
     }
 
     /// Takes the client publishes that the queue has refused since the last call.
@@ -895,45 +881,6 @@ impl QueueClient {
                 self.complete(outboxes, Request { command, reply_to }, Reply::NoQueue);
             }
         }
-    }
-
-    /// Fails publishes that have been pending since before `cutoff`, and returns their number. They
-    /// may or may not have reached the queue. Those with [`Patience::Unlimited`] keep waiting.
-    pub(crate) fn expire_publishes(&mut self, cutoff: Timestamp) -> u64 {
-        let mut refused = 0;
-        self.expired_until = cutoff;
-        // These are never sent again, so waiting would not help them.
-        let deleted = self.after_deletion.len();
-        let older = self.after_deletion.iter_mut().chain(self.resend_buffer.pending_mut());
-        let pending = older.chain(&mut self.parked).enumerate();
-        for (index, pending) in pending.filter(|(_, pending)| pending.is_publish()) {
-            if pending.submitted_at.max(self.disk_full_at) >= cutoff {
-                break;
-            }
-            if index >= deleted && pending.outwaits(&self.destination) {
-                continue;
-            }
-            pending.fail_publish(&self.destination);
-            refused += 1;
-        }
-        self.after_deletion.retain(PendingCommand::is_publish);
-        self.parked.retain(PendingCommand::is_publish);
-        refused
-    }
-
-    /// Restarts publish timeouts while the queue's disk is full, so that publishers are blocked
-    /// instead of nacked.
-    pub fn on_disk_full(&mut self, now: Timestamp) {
-        self.disk_full_at = now;
-    }
-
-    /// When the timeout of the oldest pending publish started.
-    pub(crate) fn oldest_publish(&self) -> Option<Timestamp> {
-        let older = self.after_deletion.iter().chain(self.resend_buffer.pending());
-        let oldest = older.chain(&self.parked).find(|it| it.is_publish())?;
-        let since = oldest.submitted_at.max(self.disk_full_at);
-        let next_check = self.expired_until + ABANDONED_CHECK_INTERVAL;
-        Some(if oldest.outwaits(&self.destination) { since.max(next_check) } else { since })
     }
 
     /// Cancels and removes all local consumers.

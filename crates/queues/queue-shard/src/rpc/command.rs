@@ -1,7 +1,7 @@
 //! Queue commands and their encoding, which is used both between nodes and in the Raft log.
 //!
 //! ```text
-//! request = term of the addressed leader u64 · batch*
+//! request = term of the addressed leader u64 · `repeats_before` u64 · batch*
 //! entry   = effective version u8 · timestamp u64 · batch*
 //! batch   = node u64 · boot u64 · first command number u64 · count u32 · command*
 //! command = length of the rest u32 · `QueueCommand` in the derived encoding

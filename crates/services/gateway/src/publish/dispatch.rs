@@ -1,5 +1,13 @@
 //! The way of a routed message to its queues: which of them take it, and what its publisher learns
 //! if none does.
+//!
+//! Three filters remove targets, in this order:
+//!
+//! | Filter | The publisher gets | Counted as routed | In a dry run |
+//! |---|---|---|---|
+//! | A queue rejects publishes in a shortage | A nack | Yes | Kept, so that the caller sees the hold |
+//! | All are temporary queues of failed nodes | The return of a mandatory message | No | Kept |
+//! | A transient message skips a subscriber | A confirm | Yes | Removed, so that it holds nobody |
 
 use std::borrow::Cow;
 
@@ -41,7 +49,9 @@ impl Gateway {
         if let ConfirmMode::DryRun(found) = mode {
             // A reply takes too little room to be worth stopping its publisher.
             found.extend(set_aside.filter(|it| *it == Reason::NoQueue).and_then(|_| self.store()));
-            found.extend(targets.iter().filter(|it| self.reason_to_skip(options, **it).is_none()));
+            found.extend(
+                targets.iter().filter(|it| self.reason_to_skip_subscriber(options, **it).is_none()),
+            );
             return Ok(());
         }
         if let Some((cause, others)) = self.shortage_refusal(&publish, targets) {
@@ -108,12 +118,12 @@ impl Gateway {
         options: &DeliveryOptions,
         targets: &'t [Target],
     ) -> Cow<'t, [Target]> {
-        if targets.iter().all(|target| self.reason_to_skip(options, *target).is_none()) {
+        if targets.iter().all(|target| self.reason_to_skip_subscriber(options, *target).is_none()) {
             return targets.into();
         }
         let (discards, mut others, mut offline) = (&self.cx.totals.discards, Vec::new(), 0);
         for &target in targets {
-            match self.reason_to_skip(options, target) {
+            match self.reason_to_skip_subscriber(options, target) {
                 None => others.push(target),
                 Some(Skip::Offline) => offline += 1,
                 Some(Skip::Shortage(queue)) => {
@@ -126,7 +136,11 @@ impl Gateway {
     }
 
     #[inline]
-    fn reason_to_skip(&self, options: &DeliveryOptions, target: Target) -> Option<Skip<'_>> {
+    fn reason_to_skip_subscriber(
+        &self,
+        options: &DeliveryOptions,
+        target: Target,
+    ) -> Option<Skip<'_>> {
         if options.persistent || !self.record.handle.policy().skips_subscribers {
             return None;
         }

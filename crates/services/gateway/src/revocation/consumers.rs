@@ -7,6 +7,8 @@
 //! | A consumer of a queue that the broker has made for it | The queue and its bindings | It is cancelled |
 //! | Any other consumer | The queue | It is cancelled |
 //!
+//! Publishers need no such check, because each publish is authorised.
+//!
 //! Several checks of one connection can run at once. Whichever removes a consumer from the
 //! connection's record ends it, so that happens once.
 

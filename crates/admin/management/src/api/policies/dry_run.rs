@@ -92,7 +92,7 @@ pub(super) async fn operator(cx: RequestContext) -> ApiResult {
 async fn dry_run(cx: &RequestContext, is_operator: bool) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_exists(vhost)?;
-    let policy = super::parse(&cx.body, vhost, name)?;
+    let policy = super::requested(cx, &cx.body)?;
     super::authorize(cx, vhost, name, Some(&policy)).await?;
     let command = if is_operator { Command::PutOperatorPolicy } else { Command::PutPolicy };
     let command = command(policy.clone());

@@ -51,8 +51,8 @@ impl QueueClient {
         }
     }
 
-    /// Fails the publishes that a closed connection has withdrawn. Their clients may have returned, and the next leader
-    /// could store them after newer messages.
+    /// Fails the publishes that a closed connection has withdrawn. Its client may have
+    /// returned, and the next leader could store them after newer messages.
     pub(super) fn fail_withdrawn(&mut self) {
         for pending in self.parked.iter_mut().chain(self.resend_buffer.pending_mut()) {
             let Waiter::Publisher(publish) = &pending.waiter else { continue };

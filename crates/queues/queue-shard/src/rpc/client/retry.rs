@@ -10,8 +10,12 @@
 //!
 //! A new request needs:
 //!
-//! - an arm in `retry_policy` and in [`Duplicate::of`], which the compiler asks for;
-//! - an arm in `apply_remote_command` of `queue-classic`;
+//! - a variant of [`QueueCommand`] just before `Invalid`, and of [`Reply`] at its end, because
+//!   their positions are part of the log and of the peer protocol;
+//! - a sender that uses it only from the [cluster version](model::version) that adds it;
+//! - the arms that the compiler asks for: in `retry_policy` and [`Duplicate::of`] here, in
+//!   `apply_remote_command` of `queue-classic`, and in `apply_command` of `queue-quorum`, which must
+//!   also reply if the queue has been deleted or its store does not know the request;
 //! - an entry in `failover::depends_on_consumers`, if the consumers of other nodes affect its result;
 //! - an entry in `move_publishes_last`, if it would destroy held publishes by overtaking them.
 

@@ -12,6 +12,10 @@
 //! | To a temporary queue whose node may be healthy | Until the timeout | Fails |
 //! | Any other | None | Fails |
 //!
+//! Whether a connection outwaits queues is part of its
+//! [`PublisherPolicy`](crate::connection_handle::PublisherPolicy), which the gateway chooses by
+//! protocol at the login.
+//!
 //! A publish that must reach a queue fails instead of skipping it; see
 //! [`ConfirmTarget::may_skip_queue`].
 

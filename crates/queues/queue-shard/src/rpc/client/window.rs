@@ -2,13 +2,16 @@
 //!
 //! A publish in a Raft log must be stored before any later command can commit, so it must not get
 //! there unless the members have space for it. Until it is first sent, its number can still change.
+//!
+//! A classic queue has no such window. Its commands are capped by their number instead.
 
 use std::collections::VecDeque;
 
 use super::{MAX_BATCH_COMMANDS, QueueClient};
 use crate::rpc::command::QueueCommand;
 
-/// The commands that may wait for a classic queue's disk. Its consumers are served meanwhile.
+/// The commands that may wait for a classic queue's disk. Below this, its consumers are served
+/// meanwhile.
 pub(super) const MAX_IN_FLIGHT_COMMANDS: usize = 1 << 16;
 
 /// The batches in flight and their limit.
