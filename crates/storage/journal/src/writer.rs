@@ -13,6 +13,9 @@
 //! production, and tests call it inline. The writer blocks only on the disk. The
 //! [`crate::segment_worker`] prepares and frees files, and its results are inputs to later steps.
 //!
+//! When free segments run short, [`reserve`] decides which writes proceed. Its table also shows where
+//! each class of write waits, and which of the three watermarks it holds back meanwhile.
+//!
 //! Invariants:
 //!
 //! - A record is synced before `StepOutput::durable` covers it.
@@ -36,9 +39,9 @@ use crate::blocked_reserved::BlockedReserved;
 use crate::disk::Disk;
 use crate::format::{
     Encoder, Entry, PART_LEN, PREFIX_LEN, PUT_PREFIX_LEN, RECORDS_OFFSET, REF_PREFIX_LEN,
-    RecordPrefix, SYNC_MARK_LEN, SegmentHeader, TRAILER_SPACE, Trailer, checksum_seed, padded,
+    RecordPrefix, SYNC_MARK_LEN, TRAILER_SPACE, Trailer, checksum_seed, padded,
 };
-use crate::index::{Index, Segment, SegmentState, Slot};
+use crate::index::{Index, SegmentState, Slot};
 use crate::manifest::{Manifest, ManifestEntry};
 use crate::op::{BodyLocation, Key, Lsn, Op, Payload, PutClass, RecordMeta};
 use crate::options::Options;
@@ -49,19 +52,16 @@ use crate::segment_worker::{Job, JobResult};
 use crate::stats::Stats;
 use crate::summary::{EMPTY_SUMMARY_BYTES, Layer, MAX_BYTES_PER_RECORD, Row};
 use crate::writer::current_segment::CurrentSegment;
+use crate::writer::reserve::{Reserve, WriteClass};
 
 pub(crate) mod current_segment;
 pub(crate) mod reclaim;
+mod reserve;
 
 /// Size limit of one write, unless a single record is larger.
 const MAX_BUFFER_BYTES: usize = 1 << 20;
 /// The buffer shrinks to this capacity after a very large record.
 const MAX_RETAINED_BUFFER_BYTES: usize = 4 << 20;
-/// A reserved put larger than the segment size divided by this value cannot use the reserve.
-const RESERVED_PUT_DIVISOR: u64 = 4;
-/// While the reserve is low, reserved puts leave `1 / RELEASE_SPACE_DIVISOR` of a reserve segment
-/// to releases. Otherwise space could never be freed.
-const RELEASE_SPACE_DIVISOR: u64 = 2;
 /// After writing this many bytes, a step syncs and reports progress before taking more operations.
 const MAX_STEP_BYTES: u64 = 4 << 20;
 const DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -94,32 +94,6 @@ pub(crate) struct StepOutput {
     pub(crate) idle: bool,
 }
 
-/// Determines how much of the reserve a write may use.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum WriteClass {
-    /// A bulk put. Never uses the reserve.
-    Bulk,
-    /// A log put. Uses only the log reserve, and only on a full disk.
-    Log,
-    /// A reserved put. Leaves the last free segment to compaction, and half of a reserve segment to
-    /// the classes below. A large put cannot use the reserve.
-    Reserved,
-    /// A release, metadata update or drop. Leaves the last free segment to compaction.
-    Release,
-    /// May use the entire reserve.
-    Compaction,
-}
-
-impl From<PutClass> for WriteClass {
-    fn from(class: PutClass) -> Self {
-        match class {
-            PutClass::Bulk => Self::Bulk,
-            PutClass::Log => Self::Log,
-            PutClass::Reserved => Self::Reserved,
-        }
-    }
-}
-
 /// Appends records to the current segment and schedules space reclamation.
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 #[derive(Debug)]
@@ -144,8 +118,8 @@ pub(crate) struct Writer {
     blocked_reserved: BlockedReserved,
     /// Reserved puts go to `blocked_reserved` until a segment is available.
     reserved_paused: bool,
-    /// The number of free segments, which is kept up to date while a reserve is in use.
-    /// Bulk puts may then not use a segment taken from it.
+    /// The number of free segments, counted when a segment is started and in each step while a
+    /// reserve is in use. It can be out of date otherwise.
     free_segments: usize,
 
     current: Option<CurrentSegment>,
@@ -189,6 +163,15 @@ pub(crate) struct WriterParams {
     pub(crate) clean: bool,
     /// The segment to continue appending to.
     pub(crate) resumed: Option<Slot>,
+}
+
+/// Upper bounds for the bytes that a write adds to a segment.
+#[derive(Clone, Copy)]
+struct Space {
+    /// The padded length of its records.
+    records: usize,
+    /// The growth of the summary, which is written when the segment is sealed.
+    summary: usize,
 }
 
 /// The reason why a record cannot be appended yet.
@@ -324,7 +307,7 @@ impl Writer {
             current.is_some_and(|current| index.segments[current.slot as usize].damaged);
         drop(index);
         if is_damaged {
-            self.roll_segment(0, WriteClass::Bulk, step)?;
+            self.roll_segment(0, WriteClass::Put(PutClass::Bulk), step)?;
         }
         Ok(())
     }
@@ -380,9 +363,13 @@ impl Writer {
                 Some(Stall::SegmentFull { needed, write_class }) => {
                     if !self.roll_segment(needed, write_class, step)? {
                         match write_class {
-                            WriteClass::Bulk => self.blocked_puts[BULK].is_paused = true,
-                            WriteClass::Log => self.blocked_puts[LOG].is_paused = true,
-                            WriteClass::Reserved => self.reserved_paused = true,
+                            WriteClass::Put(PutClass::Bulk) => {
+                                self.blocked_puts[BULK].is_paused = true;
+                            }
+                            WriteClass::Put(PutClass::Log) => {
+                                self.blocked_puts[LOG].is_paused = true;
+                            }
+                            WriteClass::Put(PutClass::Reserved) => self.reserved_paused = true,
                             // The reserve is exhausted too, so all operations wait.
                             WriteClass::Release | WriteClass::Compaction => return Ok(()),
                         }
@@ -494,36 +481,35 @@ impl Writer {
     }
 
     fn check_space_for_op(&self, op: &Op) -> Option<Stall> {
-        match op {
+        let (records, summary) = match op {
             Op::Put { class, meta, payload, .. } => {
-                self.check_space(space_for_put(meta, payload), (*class).into())
+                return self.check_space(space_for_put(meta, payload), WriteClass::Put(*class));
             }
-            Op::Release { .. } => self.check_space(
-                (ReleaseBatch::MAX_BYTES_PER_RANGE, ReleaseBatch::MAX_BYTES_PER_RANGE),
-                WriteClass::Release,
-            ),
+            Op::Release { .. } => {
+                (ReleaseBatch::MAX_BYTES_PER_RANGE, ReleaseBatch::MAX_BYTES_PER_RANGE)
+            }
             Op::UpdateMeta { meta, .. } => {
-                let length = PUT_PREFIX_LEN + meta.as_slice().len();
-                self.check_space((padded(length), MAX_BYTES_PER_RECORD), WriteClass::Release)
+                (padded(PUT_PREFIX_LEN + meta.as_slice().len()), MAX_BYTES_PER_RECORD)
             }
-            Op::Drop { .. } => {
-                self.check_space((PREFIX_LEN + 8, PREFIX_LEN + 8), WriteClass::Release)
-            }
-        }
+            Op::Drop { .. } => (PREFIX_LEN + 8, PREFIX_LEN + 8),
+        };
+        self.check_space(Space { records, summary }, WriteClass::Release)
     }
 
     fn check_space_for_put(&self, put: &BlockedPut) -> Option<Stall> {
-        self.check_space(space_for_put(&put.meta, &put.payload), put.class.into())
+        self.check_space(space_for_put(&put.meta, &put.payload), WriteClass::Put(put.class))
     }
 
-    /// Returns `None` if a record fits. `needed` is its padded length and what it adds to the
-    /// summary.
-    fn check_space(&self, needed: (usize, usize), write_class: WriteClass) -> Option<Stall> {
+    /// Returns `None` if a write fits into the buffer, and into the part of the current segment that
+    /// its class may use.
+    fn check_space(&self, space: Space, write_class: WriteClass) -> Option<Stall> {
         let buffered = self.buffer.len();
-        if buffered > 0 && buffered + needed.0 > MAX_BUFFER_BYTES || self.releases.should_flush() {
+        if buffered > 0 && buffered + space.records > MAX_BUFFER_BYTES
+            || self.releases.should_flush()
+        {
             return Some(Stall::BufferFull);
         }
-        let (record, entry) = (needed.0 as u64, needed.1 as u64);
+        let (record, entry) = (space.records as u64, space.summary as u64);
         let full = || {
             let mark = SYNC_MARK_LEN as u64;
             let overhead =
@@ -531,57 +517,39 @@ impl Writer {
             Some(Stall::SegmentFull { needed: record + entry + overhead, write_class })
         };
         let Some(current) = &self.current else { return full() };
-        // Compaction may need the whole of the last segment before it can free another.
-        let must_yield = write_class == WriteClass::Reserved
-            && self.free_segments == 0
-            && self.reclaim.is_freeing();
-        if current.from_reserve
-            && (must_yield || self.free_segments < self.segments_to_keep(write_class, record))
-        {
-            return full();
+        let mut usable = current.header.bytes;
+        if current.from_reserve {
+            usable = self.reserve(self.free_segments).usable_bytes(write_class, record, usable);
         }
+        // The batched releases are not encoded yet, and will add to both the records and the summary.
         let release_bytes = self.releases.max_bytes() as u64;
         let mark = if buffered == 0 { SYNC_MARK_LEN as u64 } else { 0 };
         let records = u64::from(current.end) + buffered as u64 + mark + record + release_bytes;
         let summary = current.summary_bytes + entry + release_bytes;
-        let bytes = current.header.bytes;
-        let uses_reserve =
-            current.from_reserve && self.free_segments < self.options.reserve_segments as usize;
-        let headroom = if uses_reserve && write_class == WriteClass::Reserved {
-            bytes / RELEASE_SPACE_DIVISOR
-        } else {
-            0
-        };
-        if records + summary + TRAILER_SPACE + headroom > bytes {
-            return full();
-        }
-        None
+        if records + summary + TRAILER_SPACE > usable { full() } else { None }
+    }
+
+    fn current(&self) -> &CurrentSegment {
+        self.current.as_ref().expect("the space check ensures a current segment")
     }
 
     /// Returns the offsets of the next record in the buffer and in the segment.
     fn begin_record(&mut self) -> (usize, u32) {
-        let current = self.current.as_ref().expect("the space check ensures a current segment");
         if self.buffer.is_empty() {
             // The sync mark is filled in once the length of the write is known.
             self.buffer.resize(SYNC_MARK_LEN, 0);
         }
         let start = self.buffer.len();
-        (start, current.end + start as u32)
+        (start, self.current().end + start as u32)
     }
 
     fn encoder(&mut self) -> Encoder<'_> {
-        let seed = self.current.as_ref().expect("the space check ensures a current segment").seed;
-        Encoder { out: &mut self.buffer, seed }
-    }
-
-    fn slot(&self) -> Slot {
-        self.current.as_ref().expect("the space check ensures a current segment").slot
+        Encoder { seed: self.current().seed, out: &mut self.buffer }
     }
 
     /// Decodes the record that begins at `start` of the buffer.
     fn entry_at(&self, start: usize) -> Entry<'_> {
-        let current = self.current.as_ref().expect("the space check ensures a current segment");
-        let (offset, bytes) = (current.end + start as u32, &self.buffer[start..]);
+        let (offset, bytes) = (self.current().end + start as u32, &self.buffer[start..]);
         let entry = RecordPrefix::decode(bytes).and_then(|it| Entry::decode(offset, &it, bytes));
         entry.expect("the record was just encoded")
     }
@@ -589,7 +557,7 @@ impl Writer {
     /// Adds the record that begins at `start` of the buffer to the summary and, unless it is a
     /// tombstone, to the index.
     fn index_record(&mut self, index: &mut Index, start: usize) {
-        let (entry, slot) = (self.entry_at(start), self.slot());
+        let (entry, slot) = (self.entry_at(start), self.current().slot);
         match Row::from_entry(&entry) {
             Some((page, row)) => index.insert(slot, page, &row),
             None => index.segments[slot as usize].builder().add_tombstone(&entry.fields),
@@ -619,9 +587,7 @@ impl Writer {
             Payload::Shared(shared) => {
                 let message = shared.message();
                 let mut location = shared.location.lock();
-                let current =
-                    self.current.as_ref().expect("the space check ensures a current segment");
-                let (instance, generation) = (self.instance, current.header.generation);
+                let (instance, generation) = (self.instance, self.current().header.generation);
                 if (location.instance, location.generation) != (instance, generation) {
                     let (_, offset) = self.begin_record();
                     self.encoder().write_body(|out| message.encode_into(out));
@@ -663,7 +629,7 @@ impl Writer {
     fn release(&mut self, index: &mut Index, keyspace: KeyspaceId, first: Seq, last: Seq) {
         let Some(keyspace_index) = index.find_keyspace(keyspace) else { return };
         let last = Seq(last.0.min(index.keyspace(keyspace_index).highest_seq));
-        if first > last || index.release(keyspace, first, last, self.slot()) == 0 {
+        if first > last || index.release(keyspace, first, last, self.current().slot) == 0 {
             return;
         }
         self.releases.add(index, keyspace_index, first.0, last.0);
@@ -677,7 +643,7 @@ impl Writer {
         // Batched releases refer to keyspace indexes, and this keyspace's index is about to become
         // reusable.
         self.encode_releases(index);
-        if index.drop_keyspace(keyspace, self.slot()) > 0 {
+        if index.drop_keyspace(keyspace, self.current().slot) > 0 {
             let (start, _) = self.begin_record();
             self.encoder().write_drop(keyspace);
             self.index_record(index, start);
@@ -689,7 +655,7 @@ impl Writer {
             return;
         }
         let (mut start, _) = self.begin_record();
-        let seed = self.encoder().seed;
+        let seed = self.current().seed;
         self.releases.write(index, &mut Encoder { out: &mut self.buffer, seed });
         while start < self.buffer.len() {
             self.index_record(index, start);
@@ -764,32 +730,22 @@ impl Writer {
         write_class: WriteClass,
         step: &mut StepOutput,
     ) -> io::Result<bool> {
-        let found = self.find_free_segment(&self.index.lock(), needed, write_class);
-        let Some(slot) = found else { return Ok(false) };
+        let Some(slot) = self.find_free_segment(needed, write_class) else { return Ok(false) };
         self.seal(false, step)?;
         let generation = self.next_generation;
         self.next_generation += 1;
         let mut index = self.index.lock();
-        index.segments[slot as usize].state = SegmentState::Current;
-        self.free_segments = reclaim::free_count(&index, self.options.segment_bytes);
         let segment = &mut index.segments[slot as usize];
         segment.written = RECORDS_OFFSET;
         segment.generation = generation;
         segment.seed = checksum_seed(self.uid, generation);
-        let header = SegmentHeader { free: false, generation, bytes: segment.bytes, uid: self.uid };
         self.current = Some(CurrentSegment {
-            slot,
-            file: segment.file.clone().expect("a free segment has a file"),
-            header,
             header_written: false,
-            from_reserve: needed <= self.options.segment_bytes
-                && self.segments_to_keep(write_class, needed) < self.options.total_reserve(),
-            seed: segment.seed,
-            end: RECORDS_OFFSET,
-            synced: RECORDS_OFFSET,
+            from_reserve: self.reserve(self.free_segments).may_draw_on_reserve(write_class, needed),
             filled: segment.filled,
-            summary_bytes: segment.builder().max_len(),
+            ..CurrentSegment::resume(slot, &mut index, self.uid)
         });
+        self.free_segments = reclaim::free_count(&index, self.options.segment_bytes);
         drop(index);
         self.check_next_segment_fits(step)?;
         Ok(true)
@@ -883,26 +839,15 @@ impl Writer {
     fn can_resolve(&self, stall: Option<&Stall>) -> bool {
         match stall {
             Some(&Stall::SegmentFull { needed, write_class }) => {
-                self.find_free_segment(&self.index.lock(), needed, write_class).is_some()
+                self.find_free_segment(needed, write_class).is_some()
             }
             Some(Stall::BufferFull) | None => true,
         }
     }
 
-    /// The number of free segments that a write of `bytes` must leave; 0 if it may use all reserves.
-    fn segments_to_keep(&self, write_class: WriteClass, bytes: u64) -> usize {
-        let is_small = bytes <= self.options.segment_bytes / RESERVED_PUT_DIVISOR;
-        match write_class {
-            WriteClass::Release | WriteClass::Compaction => 0,
-            WriteClass::Reserved if is_small => 0,
-            // Otherwise a busy log would use up its reserve while segments are being prepared.
-            WriteClass::Log | WriteClass::Reserved if self.reclaim.is_full() => {
-                self.options.reserve_segments as usize
-            }
-            WriteClass::Bulk | WriteClass::Log | WriteClass::Reserved => {
-                self.options.total_reserve()
-            }
-        }
+    fn reserve(&self, free_segments: usize) -> Reserve<'_> {
+        let (is_full, is_freeing) = (self.reclaim.is_full(), self.reclaim.is_freeing());
+        Reserve { options: &self.options, free_segments, is_full, is_freeing }
     }
 
     fn is_reserve_low(&self) -> bool {
@@ -910,37 +855,15 @@ impl Writer {
     }
 
     /// Returns a free segment of at least `needed` bytes that `write_class` may use.
-    fn find_free_segment(
-        &self,
-        index: &Index,
-        needed: u64,
-        write_class: WriteClass,
-    ) -> Option<Slot> {
-        let segment_size = self.options.segment_bytes;
-        let free = |segment: &Segment| segment.is_free() && segment.bytes == segment_size;
-        let count = reclaim::free_count(index, segment_size);
-        let is_sparse = |current: &CurrentSegment| {
-            index.segments[current.slot as usize].usage.bytes <= segment_size / RESERVED_PUT_DIVISOR
-        };
-        let headroom = match self.segments_to_keep(write_class, needed) {
-            keep @ 1.. => keep,
-            _ if write_class == WriteClass::Compaction => 0,
-            // Short-lived records must not use up the reserve. Once the current segment is sealed,
-            // compaction frees it.
-            _ if self.current.as_ref().is_some_and(is_sparse) => 0,
-            _ => 1,
-        };
-        let found = if needed <= segment_size {
-            if count <= headroom {
-                return None;
-            }
-            index.segments.iter().position(free)
-        } else {
-            // An oversized record uses a segment that was prepared for it.
-            let fits = |segment: &Segment| segment.is_free() && segment.bytes >= needed;
-            index.segments.iter().position(|segment| fits(segment) && segment.bytes != segment_size)
-        };
-        found.map(|slot| slot as Slot)
+    fn find_free_segment(&self, needed: u64, write_class: WriteClass) -> Option<Slot> {
+        let (index, segment_size) = (self.index.lock(), self.options.segment_bytes);
+        let live = self.current.as_ref().map(|it| index.segments[it.slot as usize].usage.bytes);
+        let reserve = self.reserve(reclaim::free_count(&index, segment_size));
+        // An oversized record gets its own segment, which is no part of the reserves.
+        if needed <= segment_size && !reserve.may_start_segment(write_class, needed, live) {
+            return None;
+        }
+        reclaim::find_free(&index, segment_size, needed).map(|slot| slot as Slot)
     }
 
     fn publish_stats(&mut self) {
@@ -952,8 +875,7 @@ impl Writer {
     }
 }
 
-/// The padded length of a put's records and the most that they add to the summary.
-fn space_for_put(meta: &RecordMeta, payload: &Payload) -> (usize, usize) {
+fn space_for_put(meta: &RecordMeta, payload: &Payload) -> Space {
     let (meta_len, payload_len) = (meta.as_slice().len(), payload.len());
     let length = match payload {
         // The body may have to be written again.
@@ -961,5 +883,5 @@ fn space_for_put(meta: &RecordMeta, payload: &Payload) -> (usize, usize) {
         Payload::Divided(divided) => PUT_PREFIX_LEN + divided.parts.len() * PART_LEN + payload_len,
         Payload::Message(_) | Payload::Bytes(_) => PUT_PREFIX_LEN + payload_len,
     };
-    (padded(length + meta_len), MAX_BYTES_PER_RECORD)
+    Space { records: padded(length + meta_len), summary: MAX_BYTES_PER_RECORD }
 }

@@ -16,7 +16,7 @@ pub(super) struct CurrentSegment {
     pub(super) file: Arc<dyn File>,
     pub(super) header: SegmentHeader,
     pub(super) header_written: bool,
-    /// The segment may have been taken from the reserve.
+    /// The segment may have been taken from a reserve, so [`super::reserve`] limits its use.
     pub(super) from_reserve: bool,
     pub(super) seed: u32,
     /// Offset of the next write.
@@ -30,14 +30,15 @@ pub(super) struct CurrentSegment {
 }
 
 impl CurrentSegment {
-    /// Continues a recovered segment. All bytes after its records must be zero.
+    /// Makes a segment current and continues after its records, where a recovered segment must have
+    /// only zeros. For a new one, the caller sets `header_written`, `from_reserve` and `filled`.
     pub(super) fn resume(slot: Slot, index: &mut Index, uid: u64) -> Self {
         let segment = &mut index.segments[slot as usize];
         segment.state = SegmentState::Current;
         let (generation, bytes) = (segment.generation, segment.bytes);
         Self {
             slot,
-            file: segment.file.clone().expect("a segment with records has a file"),
+            file: segment.file.clone().expect("a free or recovered segment has a file"),
             header: SegmentHeader { free: false, generation, bytes, uid },
             header_written: true,
             from_reserve: true,

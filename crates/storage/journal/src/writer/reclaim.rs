@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::{DISK_FULL_RETRY_DELAY, Stall, StepOutput, WriteClass, Writer};
+use super::{DISK_FULL_RETRY_DELAY, Space, Stall, StepOutput, WriteClass, Writer};
 use crate::blocked_puts::BlockedPuts;
 use crate::format::{
     PART_LEN, PREFIX_LEN, PUT_PREFIX_LEN, RECORDS_OFFSET, REF_PREFIX_LEN, SegmentHeader,
@@ -407,11 +407,8 @@ impl Writer {
             Some(Stall::SegmentFull { needed, .. }) if self.has_blocked_puts() => Some(needed),
             _ => None,
         });
-        let oversized = blocked_size.filter(|&needed| needed > segment_size).filter(|&needed| {
-            let fits = |segment: &Segment| {
-                segment.is_free() && segment.bytes != segment_size && segment.bytes >= needed
-            };
-            !index.segments.iter().any(fits)
+        let oversized = blocked_size.filter(|&needed| {
+            needed > segment_size && find_free(index, segment_size, needed).is_none()
         });
         let bytes = match oversized {
             Some(needed) => needed.next_multiple_of(4096),
@@ -465,7 +462,6 @@ impl Writer {
         let has_surplus = count > self.options.total_reserve() + 1
             && (count > MAX_FREE_SEGMENTS || self.exceeds_disk_target(index));
         let is_blocked = self.has_blocked_puts();
-        let free = |segment: &Segment| segment.is_free() && segment.bytes == segment_size;
         let is_unusable = |segment: &Segment| {
             segment.state == SegmentState::Free && segment.damaged
                 || is_odd_sized(segment) && !is_blocked
@@ -473,7 +469,7 @@ impl Writer {
         let slot = match index.segments.iter().position(is_unusable) {
             Some(slot) => slot,
             None if has_surplus => {
-                index.segments.iter().position(free).expect("a surplus implies a free segment")
+                find_free(index, segment_size, 0).expect("a surplus implies a free segment")
             }
             None => return,
         };
@@ -505,7 +501,7 @@ impl Writer {
     fn ensure_space(
         &mut self,
         now: Duration,
-        needed: (usize, usize),
+        needed: Space,
         step: &mut StepOutput,
         updates: &mut Vec<(PageId, Row)>,
     ) -> io::Result<bool> {
@@ -538,7 +534,7 @@ impl Writer {
         let mut index = index.lock();
         index.write_seq = self.written;
         for (page, row) in updates.drain(..) {
-            index.insert(self.slot(), page, &row);
+            index.insert(self.current().slot, page, &row);
         }
         index.write_seq = self.written + 1;
         self.measure_summary(&mut index);
@@ -555,7 +551,7 @@ impl Writer {
         let mut records = 0;
         for relocation in &batch.relocations {
             let needed = space_for_relocation(relocation);
-            if (needed.0 + needed.1) as u64 > self.options.segment_bytes / 2
+            if (needed.records + needed.summary) as u64 > self.options.segment_bytes / 2
                 && relocation.records.len() > 1
             {
                 // The body and its refs are too large to move together, so give each ref its own
@@ -573,7 +569,7 @@ impl Writer {
             if !self.ensure_space(now, needed, step, &mut updates)? {
                 let mut index = self.index.lock();
                 index.segments[batch.slot as usize].skip_compaction =
-                    needed.0 as u64 > self.options.segment_bytes / 2;
+                    needed.records as u64 > self.options.segment_bytes / 2;
                 break;
             }
             records += relocation.records.len() as u64;
@@ -599,7 +595,7 @@ impl Writer {
         (record, source): (&LiveRecord, Slot),
         recent: &mut RecentUpdates,
     ) -> Option<RecordMeta> {
-        let (page, slot) = (PageId::of(record.key, Layer::Updates), self.slot());
+        let (page, slot) = (PageId::of(record.key, Layer::Updates), self.current().slot);
         let update = index.slot_of(record.key, Layer::Updates);
         if index.slot_of(record.key, record.layer) != Some(source) {
             return None;
@@ -679,13 +675,14 @@ impl Writer {
                     (count, end, ranges) = (count + 1, last, rest);
                 }
                 let length = crate::format::RELEASE_PREFIX_LEN + bytes.len();
-                if !self.ensure_space(now, (padded(length), length), step, &mut Vec::new())? {
+                let needed = Space { records: padded(length), summary: length };
+                if !self.ensure_space(now, needed, step, &mut Vec::new())? {
                     return self.flush(now);
                 }
                 let (start, _) = self.begin_record();
                 self.encoder().write_release(*keyspace, count, &bytes);
                 self.index_record(&mut Arc::clone(&self.index).lock(), start);
-                tombstone_slots.push(self.slot());
+                tombstone_slots.push(self.current().slot);
             }
         }
         self.flush(now)?;
@@ -733,8 +730,7 @@ fn record_flags(lost: bool) -> u16 {
     if lost { crate::format::FLAG_LOST } else { 0 }
 }
 
-/// Returns upper bounds for the padded length of the records and for what they add to the summary.
-fn space_for_relocation(relocation: &Relocation) -> (usize, usize) {
+fn space_for_relocation(relocation: &Relocation) -> Space {
     let (meta_len, records) = (RecordMeta::MAX_LEN, relocation.records.len());
     let length = match relocation.kind {
         RelocationKind::MetaUpdate => PUT_PREFIX_LEN + meta_len,
@@ -745,13 +741,19 @@ fn space_for_relocation(relocation: &Relocation) -> (usize, usize) {
             PREFIX_LEN + end - start + records * padded(REF_PREFIX_LEN + meta_len)
         }
     };
-    (padded(length), records * MAX_BYTES_PER_RECORD)
+    Space { records: padded(length), summary: records * MAX_BYTES_PER_RECORD }
 }
 
 /// Counts the free segments of the configured size.
 pub(crate) fn free_count(index: &Index, segment_size: u64) -> usize {
-    let free = |segment: &&Segment| segment.is_free() && segment.bytes == segment_size;
-    index.segments.iter().filter(free).count()
+    index.segments.iter().filter(|it| it.is_free() && it.bytes == segment_size).count()
+}
+
+/// Finds a free segment of at least `needed` bytes. It has the configured size unless the record is
+/// larger than that and needs a segment that was prepared for it.
+pub(super) fn find_free(index: &Index, segment_size: u64, needed: u64) -> Option<usize> {
+    let fits = |bytes| if needed > segment_size { bytes >= needed } else { bytes == segment_size };
+    index.segments.iter().position(|segment| segment.is_free() && fits(segment.bytes))
 }
 
 fn disk_bytes(index: &Index) -> u64 {
