@@ -17,7 +17,9 @@
 //! ```
 //!
 //! With `no_ack`, a message goes directly from ready to `Release`. A new message bypasses the ready
-//! state if no other message is ready, a consumer can receive it and the queue has no limits.
+//! state if no other message is ready, a consumer can receive it and the queue is not *limited*.
+//! A [limited](Queue::is_limited) queue has a pause, a rate, groups or another limit on deliveries.
+//! That is independent of its *length limits*, at which the [`Overflow`] mode applies.
 //!
 //! Invariants between calls to [`Queue::apply`]:
 //! - If a message [may be delivered](select), no consumer can receive one (except after a
@@ -28,6 +30,40 @@
 //!   acquired for a move.
 //!
 //! The first three can be suspended while the head of a level is [paged out](paging).
+//!
+//! # Versions, replay and snapshots
+//!
+//! Every member of a quorum queue applies the same log to this state machine, again after each
+//! restart, and possibly with a different release. Members that apply an entry differently diverge
+//! silently (`docs/design/formats.md`). These rules cover all code that [`Queue::apply`] reaches:
+//!
+//! - **Replay.** The next state, the reply and the effects depend only on the state, the command and
+//!   `now`. For existing commands and settings they must stay the same in every release. That
+//!   includes constants, such as those of `is_backlogged`, and the order of steps, such as expiring
+//!   before checking a length limit.
+//! - **Versions.** Different behaviour needs a new [cluster version](model::version), and the old
+//!   behaviour stays for old logs. The queue does not know the version. New behaviour is selected by
+//!   a command or setting that drivers send only from that version on, as [`Settings::safeguards`]
+//!   is.
+//! - **Snapshots.** A member may start from a snapshot at any entry, so each field that influences a
+//!   quorum queue's transitions must be stored or derived in `snapshot.rs`. A field that is missing
+//!   there still compiles, and silently gets its value from [`Queue::new`]. Old snapshots must stay
+//!   readable, and new data may be written only from the version that introduces it.
+//!
+//! # Adding an overflow mode
+//!
+//! `enqueue` first decides on *admission* (`admit`), and then on *placement* (`place` or
+//! `place_limited`). A mode acts before or after placement:
+//!
+//! | Mode | `admit`, if the message does not fit | `drop_excess`, after placement |
+//! |---|---|---|
+//! | `DropHead` | admits it | discards ready messages until the rest fit |
+//! | `RejectPublish` | rejects it | nothing |
+//! | `RejectPublishDlx` | rejects it, and dead-letters it if there is an exchange | nothing |
+//!
+//! Add the variant last, because settings are stored, and treat it as a new version. The compiler
+//! asks for its arm in `admit`, but not for comparisons with a variant: review those in
+//! `drop_excess`, [`Queue::ready_count`], [`paging`], [`Settings`] and the crates that use [`Overflow`].
 
 mod acquire;
 mod blame;
@@ -41,6 +77,8 @@ pub mod select;
 mod settle;
 mod snapshot;
 mod trial;
+
+use std::ops::ControlFlow::{self, Break, Continue};
 
 use model::balance::{Balance, Exit};
 use model::id::{ConsumerId, Seq};
@@ -108,7 +146,8 @@ pub struct Queue {
     requeue_buffer: Vec<Message>,
     evicted: u64,
     balance: Balance,
-    /// The newest message at the time when dropping began to wait for a page.
+    /// The newest message at the time when dropping began to wait for a page. Not part of the
+    /// snapshot, because quorum queues are never paged out.
     dropping_up_to: Option<Seq>,
     /// See [`Self::redelivery_loop`]; not part of the snapshot.
     redelivery_loop: Option<(Seq, u32)>,
@@ -199,7 +238,7 @@ impl Queue {
         }
         self.advance_limits(now);
         let reply = self.execute(now, command, effects);
-        // Almost any command can lift a limit.
+        // Almost any command can lift a limit. `place_limited` also relies on this call.
         if !self.dispatch_deferred {
             self.catch_up(now, effects);
         }
@@ -517,6 +556,7 @@ impl Queue {
         &self.settings
     }
 
+    /// Admits and places a new message. `overflow` replaces the queue's mode for admission only.
     fn enqueue(
         &mut self,
         now: Timestamp,
@@ -528,70 +568,126 @@ impl Queue {
             return Reply::Duplicate;
         }
         let message = self.build_message(now, new);
+        // Expired messages must not count towards the length limits.
         self.expire(now, effects);
+        // A pending dead letter from a backup never becomes ready, so it skips both stages.
         if let Some(reason) = new.restored.and_then(|state| state.dead_letter_reason) {
             self.on_entered(new.seq);
             let is_kept = self.settings.dead_letter || self.settings.safeguards.is_some();
             self.remove(message, reason, is_kept, effects);
             return Reply::Enqueued;
         }
+        // This precedes admission, because it can make room by assigning ready messages.
         let burst_consumer = self.assign_burst(now, &message, effects);
-        let group = new.group.filter(|_| self.settings.scheduling.groups.is_some());
-        if new.restored.is_none()
-            && group.zip(self.ready.groups()).is_some_and(|(id, it)| it.is_full(id))
-        {
-            return Reply::Rejected;
-        }
-        if overflow != Overflow::DropHead && new.restored.is_none() {
-            if self.settings.is_store() {
-                if let Some(reply) = self.make_room(message, group.is_some(), effects) {
-                    return reply;
-                }
-            } else if self.exceeds_limits(Some(&message)) {
-                if overflow == Overflow::RejectPublishDlx && self.settings.dead_letter {
-                    self.on_entered(new.seq);
-                    self.discard(message, DeadLetterReason::MaxLen, effects);
-                }
-                return Reply::Rejected;
-            }
+        let has_groups = self.settings.scheduling.groups.is_some();
+        let group = new.group.filter(|_| has_groups);
+        // A message from a backup is never refused.
+        let is_publish = new.restored.is_none();
+        if is_publish && let Break(reply) = self.admit(message, group, overflow, effects) {
+            return reply;
         }
         self.on_entered(new.seq);
         self.record_arrival(new.seq, now);
         if self.is_limited() {
-            let lacks_key = group.is_none() && new.restored.is_none() && !self.settings.is_store();
-            self.record_publish(lacks_key && self.settings.scheduling.groups.is_some());
-            match group {
-                Some(group) => self.push_keyed(message, group),
-                None => self.ready.push(message),
-            }
-            if let Some(slot) = burst_consumer.or(self.consumers.next())
-                && let Some(message) = self.take_new(now, new.seq)
-            {
-                self.assign(now, slot, message, effects);
-                if burst_consumer.is_none() {
-                    self.consumers.on_served(slot);
-                }
-            }
-            return Reply::Enqueued;
+            let needs_key = has_groups && is_publish && !self.settings.is_store();
+            self.record_publish(needs_key && group.is_none());
+            self.place_limited(now, message, group, burst_consumer, effects);
+        } else {
+            self.place(now, message, burst_consumer, effects);
         }
-        if let Some(slot) = burst_consumer {
+        Reply::Enqueued
+    }
+
+    /// Decides whether a publish goes on to placement, and otherwise breaks with its reply. A message
+    /// that is discarded here must first be counted by `on_entered`; one that is only rejected is not.
+    #[inline]
+    fn admit(
+        &mut self,
+        message: Message,
+        group: Option<GroupId>,
+        overflow: Overflow,
+        effects: &mut Vec<Effect>,
+    ) -> ControlFlow<Reply> {
+        // A full group rejects in every mode.
+        if group.zip(self.ready.groups()).is_some_and(|(id, it)| it.is_full(id)) {
+            return Break(Reply::Rejected);
+        }
+        let dead_letters_refusal = match overflow {
+            Overflow::DropHead => return Continue(()),
+            Overflow::RejectPublish => false,
+            Overflow::RejectPublishDlx => self.settings.dead_letter,
+        };
+        // The store of messages that were set aside divides its length limits by its own rules.
+        if self.settings.is_store() {
+            return self.make_room(message, group.is_some(), effects).map_or(Continue(()), Break);
+        }
+        if !self.exceeds_limits(Some(&message)) {
+            return Continue(());
+        }
+        if dead_letters_refusal {
+            self.on_entered(message.seq);
+            self.discard(message, DeadLetterReason::MaxLen, effects);
+        }
+        Break(Reply::Rejected)
+    }
+
+    /// Places an admitted message in a queue that is not limited. No `catch_up` follows, so this
+    /// restores the invariants itself. A message that bypasses the ready state cannot break them.
+    ///
+    /// `burst` is the consumer that `assign_burst` chose for the message, outside the rotation.
+    #[inline]
+    fn place(
+        &mut self,
+        now: Timestamp,
+        message: Message,
+        burst: Option<ConsumerSlot>,
+        effects: &mut Vec<Effect>,
+    ) {
+        if let Some(slot) = burst {
             self.assign(now, slot, message, effects);
-            return Reply::Enqueued;
-        }
-        if self.ready.is_empty()
+        } else if self.ready.is_empty()
             && let Some(slot) = self.consumers.next()
         {
             self.assign(now, slot, message, effects);
             self.consumers.on_served(slot);
-            return Reply::Enqueued;
+        } else {
+            self.ready.push(message);
+            self.drop_excess(effects);
+            self.expire(now, effects);
+            self.signal_demand(effects);
         }
-        self.ready.push(message);
-        self.drop_excess(effects);
-        self.expire(now, effects);
-        self.signal_demand(effects);
-        Reply::Enqueued
     }
 
+    /// Like `place`, for a limited queue. The message always becomes ready first, because only
+    /// [`select`] can say whether it may be delivered.
+    ///
+    /// This does not call `drop_excess`, `expire` or `signal_demand`: [`Queue::apply`] follows the
+    /// command with `catch_up`, which does. Dropping here would change the outcome, because a quorum
+    /// queue dispatches before it drops. Only the immediate delivery cannot be left to `catch_up`,
+    /// which would first expire a message with a TTL of 0.
+    fn place_limited(
+        &mut self,
+        now: Timestamp,
+        message: Message,
+        group: Option<GroupId>,
+        burst: Option<ConsumerSlot>,
+        effects: &mut Vec<Effect>,
+    ) {
+        match group {
+            Some(group) => self.push_keyed(message, group),
+            None => self.ready.push(message),
+        }
+        if let Some(slot) = burst.or(self.consumers.next())
+            && let Some(message) = self.take_new(now, message.seq)
+        {
+            self.assign(now, slot, message, effects);
+            if burst.is_none() {
+                self.consumers.on_served(slot);
+            }
+        }
+    }
+
+    /// Uses up `seq` and counts the message in the balance.
     #[inline]
     fn on_entered(&mut self, seq: Seq) {
         self.last_seq = Some(seq);
@@ -866,7 +962,8 @@ impl Queue {
         self.is_over_limit(len, bytes)
     }
 
-    /// Quorum queues replay their logs with these limits, so a change needs a new version.
+    /// Whether expendable messages are discarded. Logs are replayed with these limits, so a change
+    /// needs a new cluster version.
     fn is_backlogged(&self) -> bool {
         self.ready.len() >= 100_000 || self.ready.bytes() >= 16 << 20
     }

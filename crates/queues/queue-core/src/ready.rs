@@ -35,7 +35,7 @@ use crate::ready::indexed_fifo::IndexedFifo;
 use crate::settings::Semantics;
 
 /// All ready messages of a queue.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct ReadyMessages {
     semantics: Semantics,
     /// Requeued messages of a quorum queue, in requeue order.
@@ -57,17 +57,8 @@ pub(crate) struct ReadyMessages {
 
 impl ReadyMessages {
     pub(crate) fn new(semantics: Semantics) -> Self {
-        Self {
-            semantics,
-            requeued: IndexedFifo::default(),
-            levels: Vec::new(),
-            groups: None,
-            len: 0,
-            bytes: 0,
-            expiring: 0,
-            suspects: 0,
-            resident: (semantics == Semantics::Classic).then_some(DEFAULT_RESIDENT_MESSAGES),
-        }
+        let resident = (semantics == Semantics::Classic).then_some(DEFAULT_RESIDENT_MESSAGES);
+        Self { semantics, resident, ..Self::default() }
     }
 
     pub(crate) fn len(&self) -> u64 {

@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 ///
 /// The driver merges declaration arguments, policies and operator policies, and passes changes to
 /// the state machine with `Command::Configure`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 #[expect(clippy::struct_excessive_bools, reason = "independent queue arguments")]
 pub struct Settings {
@@ -118,23 +118,7 @@ pub enum Semantics {
 impl Settings {
     /// Creates settings without limits or options.
     pub fn new(semantics: Semantics) -> Self {
-        Self {
-            max_length: None,
-            max_length_bytes: None,
-            overflow: Overflow::DropHead,
-            message_ttl: None,
-            expires: None,
-            dead_letter: false,
-            at_least_once: false,
-            delivery_limit: None,
-            scheduling: Scheduling::default(),
-            max_priority: None,
-            single_active_consumer: false,
-            consumer_timeout: None,
-            auto_delete: false,
-            semantics,
-            safeguards: None,
-        }
+        Self { semantics, ..Self::default() }
     }
 
     /// Resets options that the queue type or the other settings do not support.
