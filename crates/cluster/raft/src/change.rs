@@ -14,8 +14,8 @@ use openraft::type_config::TypeConfigExt;
 use openraft::{ChangeMembers, Precondition, ReadPolicy};
 
 use crate::api::Role;
-use crate::group::GroupId;
-use crate::host::{Group, GroupError, Host, HostShared};
+use crate::group::{Group, GroupId};
+use crate::host::{GroupError, Host, HostShared};
 use crate::types::{Membership, Payload, Types, is_joint};
 
 /// Time allowed for a new leader to emerge after a transfer.

@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 use model::id::NodeId;
 
-use crate::group::GroupId;
-use crate::host::{Group, GroupError, Host};
+use crate::group::{Group, GroupId};
+use crate::host::{GroupError, Host};
 use crate::snapshot_transfer::IncomingTransfer;
 use crate::types::{AppendRequest, Entry, Membership, Payload, log_id, vote};
 
@@ -57,8 +57,7 @@ impl Host {
 
 impl Group {
     async fn become_sole_voter(self: &Arc<Self>, local_id: NodeId) -> Result<(), GroupError> {
-        let refused = |reason: String| GroupError::Refused(reason);
-        let last = self.log.last().ok_or_else(|| refused("the Raft log has no entries".into()))?;
+        let last = self.log.last().ok_or(GroupError::refused("the Raft log has no entries"))?;
         let vote_term = self.log.term();
         let term = vote_term.max(last.leader_id.term) + TERM_GAP;
         let id = log_id(term, last.index + 1);
@@ -72,11 +71,8 @@ impl Group {
             leader_commit: Some(id),
         };
         let response = self.wake().await?.raft.append_entries(request).await;
-        match response.map_err(|error| refused(error.to_string()))? {
-            Ok(_) => self.campaign(0).await,
-            Err(error) => {
-                Err(refused(format!("the log changed during the forced shrink: {error}")))
-            }
-        }
+        let changed = |error| format!("the log changed during the forced shrink: {error}");
+        response.map_err(GroupError::refused)?.map_err(changed).map_err(GroupError::Refused)?;
+        self.campaign(0).await
     }
 }

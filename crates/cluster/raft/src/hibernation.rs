@@ -30,7 +30,8 @@ use tokio::sync::oneshot;
 
 use crate::api::CommittedEntry;
 use crate::bootstrap;
-use crate::host::{Group, GroupError, NotLeader};
+use crate::group::Group;
+use crate::host::{GroupError, NotLeader};
 use crate::inbox::Raft;
 use crate::maintenance::MaintenanceEvent;
 use crate::session::AppendSessions;

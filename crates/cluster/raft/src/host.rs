@@ -1,18 +1,55 @@
 //! [`Host`] starts and stops the Raft groups of a node and dispatches their messages.
+//!
+//! This file keeps the registry of running groups. Callers name a group by its ID, and other
+//! nodes by its address (`GroupAddress`). One-way messages carry replication, and are
+//! dispatched here in the order of arrival, without waiting. Each request runs in a task of its own
+//! (`host/requests.rs`). Modules such as [`crate::change`] add their own methods to `Host`.
+//!
+//! A new message or request may be sent only once the [cluster version](model::version) includes
+//! it, because an older node cannot decode it. `rpc.rs` lists the steps.
+//!
+//! # Start order
+//!
+//! 1. **Validate** the records. A corrupt replica must not vote, and opening its log would already
+//!    release records.
+//! 2. **Open** the group: build its log, then bootstrap it or restore its state machine. Nothing can
+//!    reach the group yet, so no message meets a partly restored state. It is now hibernating.
+//! 3. **Register** its ID and address. This step decides a race with another start of the same ID or
+//!    with [`Host::close`]. The loser stops its group, which would otherwise never be freed: the log
+//!    and the state machine refer to each other.
+//! 4. **Wake** it, unless it may hibernate. A leader sends at once, and the responses must find the
+//!    group, so this follows the registration. A failure unregisters the group.
+//! 5. **Resume the requests** that wait for it. This also follows the registration: a request then
+//!    either finds the group or is already in `start_waiters`.
+//! 6. **Schedule** the write of its bootstrap records, and a check by the supervisor, which elects a
+//!    leader if necessary. Both look the group up by its ID.
+//!
+//! # Lock order
+//!
+//! A lock may be taken while one to its left is held, but never the reverse:
+//!
+//! ```text
+//! host    start_waiters ──► groups ──► by_address
+//!         unflushed_bootstraps ──► groups, log
+//! group   hibernation phase ──► state machine ──────┬─► log ──► watermark
+//!                           ├─► incoming_snapshot ──┘
+//!                           └─► inbox, sessions, applied_state, awake_groups, links
+//! ```
+//!
+//! Clone a group out of `groups` before using it, so that no lock of a group is taken under that of
+//! the registry. Most queries of a group, such as `Group::voters`, lock its phase, so make them
+//! before taking any other lock. Only `Group::changes` may be held across an `.await`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
-use std::{fmt, io};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use journal::handle::JournalHandle;
-use journal::op::PutClass;
-use model::codec;
 use model::id::NodeId;
-use openraft::Instant as _;
 use openraft::errors::{InitializeError, RaftError};
 use openraft::type_config::TypeConfigExt;
 use openraft::type_config::alias::InstantOf;
@@ -21,28 +58,25 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use crate::api::{Role, StateMachine, Transport};
 use crate::cache_budget::EntryCacheBudget;
-use crate::group::{GroupAddress, GroupId};
-use crate::group_log::{GroupLog, LogLimits, RESERVE_DIVISOR, SharedStorage};
+use crate::group::{Group, GroupId};
+use crate::group_log::{LogLimits, RESERVE_DIVISOR, SharedStorage};
 use crate::hibernation::policy::HibernationPolicy;
-use crate::hibernation::{self, HibernationState};
-use crate::inbox::{Inbox, SessionOrigin};
+use crate::inbox::SessionOrigin;
 use crate::links::Links;
 use crate::maintenance::{self, MaintenanceEvent};
-use crate::records::GroupRecords;
 use crate::recovered::RecoveredLog;
 use crate::rpc::{Message, Request};
-use crate::session::{AppendSessions, FollowerResponse};
-use crate::snapshot_transfer::{self, Chunk, IncomingTransfer, TransferProgress};
-use crate::state_machine_adapter::{AppliedState, restore_state_machine};
-use crate::state_machine_handle::StateMachineHandle;
-use crate::supervisor::ballot::Ballot;
+use crate::session::FollowerResponse;
+use crate::snapshot_transfer::IncomingTransfer;
 use crate::supervisor::wanted::WantedGroups;
-use crate::supervisor::{self, ElectionState, Wakeup};
-use crate::types::{AppendRequest, Types, VoteRequest, VoteResponse, log_id, vote};
+use crate::supervisor::{self, Wakeup};
+use crate::types::Types;
 use crate::vote_guard::ContactSource::{self, Session, Sessionless};
-use crate::vote_guard::{LeaderContact, VoteGuard};
+use crate::vote_guard::LeaderContact;
 use crate::watermark::Watermark;
-use crate::{bootstrap, log_budget};
+use crate::{hibernation, log_budget};
+
+mod requests;
 
 /// How long an incoming request waits for its group to be started.
 const GROUP_START_TIMEOUT: Duration = Duration::from_secs(5);
@@ -187,31 +221,9 @@ pub(crate) struct HostShared {
     pub(crate) is_space_short: AtomicBool,
     /// See [`Host::stop_snapshots`].
     pub(crate) takes_snapshots: AtomicBool,
-    started_at: InstantOf<Types>,
+    pub(crate) started_at: InstantOf<Types>,
     /// Prevents further starts. Written while holding the `groups` lock.
     closed: AtomicBool,
-}
-
-/// The local replica of a group.
-pub(crate) struct Group {
-    pub(crate) id: GroupId,
-    pub(crate) address: GroupAddress,
-    pub(crate) detection: FailureDetection,
-    pub(crate) host: Weak<HostShared>,
-    pub(crate) log: Arc<GroupLog>,
-    pub(crate) state_machine: Arc<StateMachineHandle>,
-    pub(crate) applied_state: Arc<Mutex<AppliedState>>,
-    pub(crate) hibernation: HibernationState,
-    /// Routes follower responses. Set before the openraft instance is created, because openraft
-    /// starts sending before its constructor returns.
-    pub(crate) sessions: Mutex<Option<Arc<AppendSessions>>>,
-    pub(crate) inbox: Inbox,
-    /// The latest contact with a leader.
-    pub(crate) contact: Mutex<Option<LeaderContact>>,
-    pub(crate) election: Mutex<ElectionState>,
-    /// Held for reading by each [`Host::change`] that is in progress.
-    pub(crate) changes: tokio::sync::RwLock<()>,
-    pub(crate) incoming_snapshot: Mutex<Option<IncomingTransfer>>,
 }
 
 impl fmt::Debug for Host {
@@ -284,89 +296,38 @@ impl Host {
         mut recovered: RecoveredLog,
     ) -> Result<(), StartError> {
         let shared = &self.shared;
+        // 1. Validate. The module header gives the reasons for the order of these steps.
         if shared.group(id).is_some() {
             return Err(StartError::AlreadyStarted(id));
         }
-        recovered.validate();
-        if let Some(corruption) = recovered.corruption() {
+        if let Some(corruption) = recovered.validate() {
             return Err(StartError::Corrupt(id, corruption.into()));
         }
-        let local_id = shared.options.local_id;
+        // 2. Open. A replica with a history of its own ignores the bootstrap.
         let bootstrap = recovered.bootstrap.take();
         let bootstrap = bootstrap.filter(|bootstrap| recovered.can_bootstrap(bootstrap));
-        let term = match &bootstrap {
-            Some(_) => bootstrap::INITIAL_TERM,
-            None => recovered.vote.map_or(0, |(vote, _)| vote.leader_id.term),
-        };
-        let ballot = Ballot::new(id, Arc::clone(&shared.wakeup));
-        let state_machine = Arc::new(StateMachineHandle::new(local_id, machine, term, ballot));
-        let class = match detection {
-            FailureDetection::Supervised => PutClass::Log,
-            FailureDetection::Heartbeats => PutClass::Reserved,
-        };
-        let (storage, handle) = (shared.storage.clone(), Arc::clone(&state_machine));
-        let keyspace = recovered.keyspace.unwrap_or_else(|| id.keyspace());
-        let address = GroupAddress::new(recovered.address.unwrap_or(id));
-        let log = Arc::new(GroupLog::new(keyspace, class, storage, handle, recovered));
-        state_machine.call(|machine| machine.on_open(GroupRecords { log: Arc::clone(&log) }));
-        let to_error = |error: &dyn fmt::Display| StartError::Failed(id, error.to_string());
-        let applied_state = Arc::<Mutex<AppliedState>>::default();
-        let may_hibernate = detection == FailureDetection::Supervised
-            && shared.options.hibernation.idle_timeout.is_some();
-        let summary = if let Some(bootstrap) = &bootstrap {
-            log.bootstrap(bootstrap);
-            state_machine.on_membership(&bootstrap.membership());
-            let is_leader = bootstrap.has_leader && bootstrap.initial_leader() == Some(local_id);
-            if is_leader {
-                state_machine.become_initial_leader(bootstrap::INITIAL_TERM);
-            }
-            bootstrap.summary(is_leader)
-        } else {
-            restore_state_machine(&log, &state_machine, &applied_state).await.map_err(|error| {
-                match error.kind() {
-                    io::ErrorKind::Interrupted => StartError::ShuttingDown(id),
-                    _ => to_error(&error),
-                }
-            })?
-        };
-        let group = Arc::new(Group {
-            id,
-            address,
-            detection,
-            host: Arc::downgrade(shared),
-            log,
-            state_machine,
-            applied_state,
-            hibernation: HibernationState::new(summary),
-            sessions: Mutex::default(),
-            inbox: Inbox::default(),
-            contact: Mutex::default(),
-            election: Mutex::default(),
-            changes: tokio::sync::RwLock::default(),
-            incoming_snapshot: Mutex::default(),
-        });
-        if let Some(bootstrap) = bootstrap.as_ref().filter(|bootstrap| bootstrap.has_leader)
-            && let Some(leader) = bootstrap.initial_leader().filter(|leader| *leader != local_id)
-        {
-            shared.on_leader_contact(&group, leader, bootstrap::INITIAL_TERM, Sessionless);
-            group.state_machine.on_leader(bootstrap::INITIAL_TERM, leader);
-        }
+        let group =
+            Group::open(shared, id, detection, machine, recovered, bootstrap.as_ref()).await?;
+        let has_hibernation = shared.options.hibernation.idle_timeout.is_some();
+        let may_hibernate = has_hibernation && detection == FailureDetection::Supervised;
+        // 3. Register.
         if let Err(error) = shared.add(&group) {
             group.stop().await;
             return Err(error);
         }
         let address = group.address.get();
         shared.update_address(id, address);
-        // Wake only after registering the group: a leader sends immediately, and the responses must
-        // find the group.
+        // 4. Wake.
         if !may_hibernate && let Err(error) = group.wake().await {
             shared.remove(&group);
-            return Err(to_error(&error));
+            return Err(StartError::Failed(id, error.to_string()));
         }
+        // 5. Resume the requests.
         for waiter in shared.start_waiters.lock().remove(&address).unwrap_or_default() {
             drop(waiter.send(Arc::clone(&group)));
         }
-        if bootstrap.is_some() && shared.options.hibernation.idle_timeout.is_some() {
+        // 6. Schedule.
+        if bootstrap.is_some() && has_hibernation {
             shared.unflushed_bootstraps.lock().push(id);
         } else if bootstrap.is_some() {
             // The hibernation task, which normally flushes these records, is not running.
@@ -748,212 +709,5 @@ impl HostShared {
             group.state_machine.stop_proposing();
             group.election.lock().quorum_lost_term = Some(term);
         }
-    }
-
-    async fn handle_request(&self, from: NodeId, request: Request) -> Option<Bytes> {
-        match request {
-            Request::Vote { group, request } => {
-                let group = self.wait_for_group(group).await?;
-                let response = self.handle_vote(&group, from, request).await?;
-                Some(codec::encode(&response))
-            }
-            Request::PreVote { group, request } => {
-                let group = self.wait_for_group(group).await?;
-                let response = group.wake().await.ok()?.raft.pre_vote(request).await.ok()?;
-                Some(codec::encode(&response))
-            }
-            Request::Transfer { group, request } => {
-                let group = self.wait_for_group(group).await?;
-                // Only the leader itself may request a transfer.
-                if request.from_leader().leader_id.voted_for != from.0 {
-                    return None;
-                }
-                let instance = group.wake().await.ok()?;
-                let last = request.last_log_id().copied();
-                if *request.to_node_id() == self.options.local_id.0 && last == group.log.last() {
-                    // A new openraft instance reports its log as flushed only after an append, and
-                    // an idle leader sends none. The request implies this heartbeat.
-                    let heartbeat = AppendRequest {
-                        vote: *request.from_leader(),
-                        prev_log_id: last,
-                        entries: Vec::new(),
-                        leader_commit: None,
-                    };
-                    drop(instance.raft.append_entries(heartbeat).await.ok()?);
-                }
-                instance.raft.handle_transfer_leader(request).await.ok()?.ok()?;
-                Some(Bytes::new())
-            }
-            Request::LeaderProbe { groups } => {
-                Some(codec::encode(&self.handle_probe(from, &groups)))
-            }
-            Request::LeadersWanted { groups } => {
-                self.add_wanted(groups);
-                Some(Bytes::new())
-            }
-            Request::SnapshotChunk { group, session, seq, chunk } => {
-                let group = self.wait_for_group(group).await?;
-                group.on_snapshot_chunk(from, session, seq, chunk).await
-            }
-            Request::Term { group } => {
-                Some(codec::encode(&self.group_by_address(group)?.log.term()))
-            }
-        }
-    }
-
-    async fn handle_vote(
-        &self,
-        group: &Arc<Group>,
-        from: NodeId,
-        mut request: VoteRequest,
-    ) -> Option<VoteResponse> {
-        let voters = group.voters();
-        let guard = self.vote_guard(group, &voters);
-        match guard.check_request(from, &request, |node| self.links.generation(node)) {
-            Ok(()) => {
-                // The supervisor must follow up in case the candidate loses.
-                self.wakeup.check_group(group.id);
-                // Bypass openraft's lease; the vote guard replaces it.
-                request.leadership_transfer_from = guard.vote;
-                group.wake().await.ok()?.raft.vote(request).await.ok()
-            }
-            // A connected leader may have stopped sending heartbeats, so openraft's lease decides.
-            Err(_) if group.detection == FailureDetection::Heartbeats => {
-                group.wake().await.ok()?.raft.vote(request).await.ok()
-            }
-            Err(rejection) => {
-                tracing::info!(
-                    group = group.state_machine.display_name.as_str(),
-                    from = %self.transport.node_name(from), reason = ?rejection,
-                    "rejected vote request"
-                );
-                let local_vote =
-                    group.log.vote().unwrap_or_else(|| vote(0, self.options.local_id.0, false));
-                Some(VoteResponse::new(local_vote, group.log.last(), false))
-            }
-        }
-    }
-
-    /// Captures the state needed to check a vote request.
-    pub(crate) fn vote_guard<'a>(&self, group: &Group, voters: &'a [NodeId]) -> VoteGuard<'a> {
-        VoteGuard {
-            local_id: self.options.local_id,
-            vote: group.log.vote(),
-            is_leader: self.is_leader(group),
-            voters,
-            contact: *group.contact.lock(),
-        }
-    }
-}
-
-impl Group {
-    /// Milliseconds since the host was created.
-    pub(crate) fn now_millis(&self) -> u64 {
-        let uptime = self.host.upgrade().map(|shared| shared.started_at.elapsed());
-        uptime.map_or(0, |elapsed| u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX))
-    }
-
-    fn on_append_response(&self, session: u64, response: FollowerResponse) {
-        // A hibernating leader has no appends in flight.
-        let sessions = self.sessions.lock().clone();
-        if let Some(sessions) = sessions {
-            sessions.on_response(session, response);
-        }
-    }
-
-    /// Keeps the leader contact valid without a session, and lets this follower hibernate too.
-    fn on_leader_hibernated(&self, leader: NodeId, term: u64) {
-        let mut contact = self.contact.lock();
-        if let Some(contact) = contact.as_mut()
-            && (contact.leader, contact.term) == (leader, term)
-        {
-            contact.source = Sessionless;
-        }
-        drop(contact);
-        self.mark_idle();
-    }
-
-    /// Starts an election in a term greater than `above_term`.
-    pub(crate) async fn campaign(self: &Arc<Self>, above_term: u64) -> Result<(), GroupError> {
-        if self.has_outdated_sole_membership() {
-            return Err(GroupError::refused("the replica has not caught up with its leader"));
-        }
-        if self.log.term() < above_term {
-            self.advance_term(above_term).await?;
-        }
-        self.state_machine.ballot.start_campaign(self.voter_sets());
-        let result = self.wake().await?.raft.trigger().elect(false).await;
-        result.map_err(GroupError::refused)
-    }
-
-    /// Returns whether the log names one voter although another node has led since its last entry.
-    /// A member that was removed and added again passes through this state while it receives the
-    /// entries from before the group grew, and would win an election on its own.
-    fn has_outdated_sole_membership(&self) -> bool {
-        let (Some(vote), [voter]) = (self.log.vote(), &self.voters()[..]) else { return false };
-        // The vote of a mere candidate comes from a learner whose promotion this node has lost in a
-        // crash, and which cannot win. With heartbeats, it can also have replaced a leader's vote.
-        (vote.committed || self.detection == FailureDetection::Heartbeats)
-            && ![voter.0, u64::MAX].contains(&vote.leader_id.voted_for)
-            && self.log.last().is_some_and(|last| last.leader_id.term < vote.leader_id.term)
-    }
-
-    /// Advances to `term` by voting for a nonexistent node, which ends any earlier leadership or
-    /// vote. This is safe because no candidate ever counts the vote.
-    pub(crate) async fn advance_term(self: &Arc<Self>, term: u64) -> Result<(), GroupError> {
-        let instance = self.wake().await?;
-        let request = VoteRequest {
-            vote: vote(term, u64::MAX, false),
-            // Greater than any local log ID, even with concurrent appends.
-            last_log_id: Some(log_id(term, u64::MAX)),
-            // Bypass openraft's lease.
-            leadership_transfer_from: self.log.vote(),
-        };
-        let result = instance.raft.vote(request).await;
-        // A former leader's heartbeat must not wait for a member to return.
-        instance.sessions.interrupt_disconnected();
-        result.map(drop).map_err(GroupError::refused)
-    }
-
-    /// The voter sets of the latest membership, committed or not. A quorum needs a majority of
-    /// each.
-    pub(crate) fn voter_sets(&self) -> Vec<BTreeSet<NodeId>> {
-        hibernation::voter_sets(&self.membership())
-    }
-
-    /// Returns whether `node` is a voter or learner in the latest membership, committed or not.
-    pub(crate) fn is_member(&self, node: NodeId) -> bool {
-        self.membership().membership().get_node(&node.0).is_some()
-    }
-
-    /// The voters of the latest membership, committed or not.
-    pub(crate) fn voters(&self) -> Vec<NodeId> {
-        self.membership().membership().voter_ids().map(NodeId).collect()
-    }
-
-    /// Handles a snapshot chunk. Returns the response, or `None` to reject the chunk.
-    async fn on_snapshot_chunk(
-        self: &Arc<Self>,
-        from: NodeId,
-        session: u64,
-        seq: u64,
-        chunk: Chunk,
-    ) -> Option<Bytes> {
-        let instance = self.wake().await.ok()?;
-        let progress = {
-            let mut transfer = self.incoming_snapshot.lock();
-            IncomingTransfer::on_chunk(&mut transfer, &self.log, from, session, seq, chunk)?
-        };
-        let vote = match progress {
-            TransferProgress::InProgress { last_lsn } => {
-                // Apply backpressure if the disk is full or slower than the network.
-                self.log.wait_durable(last_lsn).await.ok()?;
-                return Some(codec::encode(&self.applied()));
-            }
-            TransferProgress::Complete(complete) => {
-                snapshot_transfer::install(&instance.raft, &self.log, *complete).await?
-            }
-        };
-        Some(codec::encode(&vote))
     }
 }

@@ -5,10 +5,8 @@
 //! nothing new is therefore answered here, so that a hanging disk does not depose the leader.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures_util::{StreamExt, stream};
 use model::id::NodeId;
@@ -30,32 +28,16 @@ type RequestReceiver = mpsc::UnboundedReceiver<Box<AppendRequest>>;
 type Acknowledged = Mutex<Option<(Vote, Option<LogId>)>>;
 
 /// The incoming append sessions of a group. Unrelated to a shard's inbox.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct Inbox {
     sessions: Mutex<BTreeMap<(NodeId, u64), IncomingSession>>,
     /// Sessions opened while the group was not awake.
     pending: Mutex<Vec<(RequestReceiver, SessionOrigin)>>,
-    /// Number of running session tasks, including those still draining a closed session.
-    serving: Arc<AtomicUsize>,
+    /// Each session task holds a clone, even while it drains a closed session.
+    serving: Arc<()>,
     acknowledged: Arc<Acknowledged>,
     /// The tasks of the sessions, and those of openraft in a queue's group.
     pub(crate) tasks: TaskGroup,
-}
-
-/// Counts a session task as running until dropped.
-struct ServingGuard(Arc<AtomicUsize>);
-
-impl ServingGuard {
-    fn new(counter: &Arc<AtomicUsize>) -> Self {
-        counter.fetch_add(1, Ordering::Relaxed);
-        Self(Arc::clone(counter))
-    }
-}
-
-impl Drop for ServingGuard {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
 }
 
 #[derive(Debug)]
@@ -73,12 +55,6 @@ pub(crate) struct SessionOrigin {
     /// Whether the first append has been answered without openraft; see [`Inbox::is_heartbeat`].
     pub(crate) is_answered: bool,
     pub(crate) transport: Arc<dyn Transport>,
-}
-
-impl fmt::Debug for SessionOrigin {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "session {} of {} from {}", self.session, self.group, self.from)
-    }
 }
 
 impl SessionOrigin {
@@ -151,7 +127,7 @@ impl Inbox {
     }
 
     fn serve(&self, raft: &Raft, requests: RequestReceiver, origin: SessionOrigin) {
-        let serving = ServingGuard::new(&self.serving);
+        let serving = Arc::clone(&self.serving);
         let (raft, acknowledged) = (raft.clone(), Arc::clone(&self.acknowledged));
         self.tasks.spawn(async move {
             serve(raft, requests, origin, &acknowledged).await;
@@ -161,7 +137,7 @@ impl Inbox {
 
     /// Returns whether no session is open and all received appends are processed.
     pub(crate) fn is_empty(&self) -> bool {
-        let is_serving = self.serving.load(Ordering::Relaxed) > 0;
+        let is_serving = Arc::strong_count(&self.serving) > 1;
         self.sessions.lock().is_empty() && !self.has_pending() && !is_serving
     }
 

@@ -17,8 +17,8 @@ use futures_util::{StreamExt, stream};
 use openraft::type_config::TypeConfigExt;
 
 use crate::api::StateMachine;
-use crate::group::GroupId;
-use crate::host::{Group, Host, HostShared};
+use crate::group::{Group, GroupId};
+use crate::host::{Host, HostShared};
 use crate::types::{LogId, Types};
 
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);

@@ -8,8 +8,8 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::type_config::TypeConfigExt;
 use tokio::sync::mpsc;
 
-use crate::group::GroupId;
-use crate::host::{Group, GroupError, Host, HostShared};
+use crate::group::{Group, GroupId};
+use crate::host::{GroupError, Host, HostShared};
 use crate::types::Types;
 
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_mins(5);

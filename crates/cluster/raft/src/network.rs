@@ -1,4 +1,4 @@
-//! openraft's network traits, implemented on top of [`Transport`].
+//! openraft's network traits, implemented on top of [`Transport`](crate::api::Transport).
 
 use std::error::Error;
 use std::pin::pin;
@@ -20,29 +20,25 @@ use openraft::raft::{AppendResult, SnapshotResponse, TransferLeaderResponse};
 use openraft::type_config::TypeConfigExt;
 use tokio::sync::watch;
 
-use crate::api::{RequestError, Transport};
-use crate::group::GroupAddress;
+use crate::api::RequestError;
 use crate::links::Links;
 use crate::rpc::Request;
 use crate::session::{AppendSession, AppendSessions, Route, wait_connected};
 use crate::snapshot::SnapshotPayload;
 use crate::snapshot_transfer::SnapshotSender;
-use crate::state_machine_handle::StateMachineHandle;
 use crate::types::{
     AppendRequest, Snapshot, TransferRequest, Types, Vote, VoteRequest, VoteResponse,
 };
 
 /// Creates the clients of one group.
 pub(crate) struct NetworkFactory {
-    pub(crate) address: GroupAddress,
-    pub(crate) transport: Arc<dyn Transport>,
     pub(crate) links: Arc<Links>,
     pub(crate) sessions: Arc<AppendSessions>,
     /// Dropped when the openraft instance stops.
     pub(crate) running: watch::Sender<()>,
     /// See [`Route::delays_commits`].
     pub(crate) delays_commits: bool,
-    pub(crate) state_machine: Arc<StateMachineHandle>,
+    /// Also provides the address, transport and state machine for all other RPCs.
     pub(crate) snapshot_sender: SnapshotSender,
 }
 
@@ -50,7 +46,6 @@ pub(crate) struct NetworkFactory {
 pub(crate) struct PeerClient {
     route: Route,
     running: watch::Receiver<()>,
-    state_machine: Arc<StateMachineHandle>,
     snapshot_sender: SnapshotSender,
 }
 
@@ -59,19 +54,15 @@ impl RaftNetworkFactory<Types> for NetworkFactory {
 
     async fn new_client(&mut self, target: u64, (): &()) -> PeerClient {
         let route = Route {
-            address: self.address.clone(),
+            address: self.snapshot_sender.address.clone(),
             to: NodeId(target),
-            transport: Arc::clone(&self.transport),
+            transport: Arc::clone(&self.snapshot_sender.transport),
             links: Arc::clone(&self.links),
             sessions: Arc::clone(&self.sessions),
             delays_commits: self.delays_commits,
         };
-        PeerClient {
-            route,
-            running: self.running.subscribe(),
-            state_machine: Arc::clone(&self.state_machine),
-            snapshot_sender: self.snapshot_sender.clone(),
-        }
+        let (running, snapshot_sender) = (self.running.subscribe(), self.snapshot_sender.clone());
+        PeerClient { route, running, snapshot_sender }
     }
 }
 
@@ -120,7 +111,7 @@ impl NetVote<Types> for PeerClient {
             reply.and_then(|reply| codec::decode(&reply).map_err(|error| network_error(&error)));
         // Report rejections so that the supervisor does not wait for an election that is lost.
         if !response.as_ref().is_ok_and(|response| response.vote_granted) {
-            self.state_machine.ballot.on_rejected(term, self.route.to);
+            self.snapshot_sender.state_machine.ballot.on_rejected(term, self.route.to);
         }
         response
     }
@@ -179,10 +170,8 @@ impl NetSnapshot<Types> for PeerClient {
             // `Unreachable` makes openraft back off, which suits every cause.
             Select2::Second(Err(error)) => {
                 let node = self.route.transport.node_name(*to);
-                tracing::warn!(
-                    group = self.state_machine.display_name.as_str(), %node, %error,
-                    "failed to send snapshot; retrying"
-                );
+                let group = self.snapshot_sender.state_machine.display_name.as_str();
+                tracing::warn!(group, %node, %error, "failed to send snapshot; retrying");
                 Err(StreamingError::Unreachable(Unreachable::new(&error)))
             }
         }

@@ -16,7 +16,7 @@ use std::error::Error;
 use bytes::Bytes;
 use journal::error::ReadError;
 use journal::handle::JournalHandle;
-use journal::op::{Op, Payload, PutClass};
+use journal::op::{Op, PutClass};
 use model::DecodeError;
 use model::id::{KeyspaceId, NodeId, Seq};
 use serde::{Deserialize, Serialize};
@@ -72,8 +72,7 @@ pub enum OfflineError {
 impl OfflineLog {
     /// Opens the log recovered from `keyspace`. Fails if the log is corrupt or empty.
     pub fn new(keyspace: KeyspaceId, mut recovered: RecoveredLog) -> Result<Self, OfflineError> {
-        recovered.validate();
-        if let Some(corruption) = recovered.corruption() {
+        if let Some(corruption) = recovered.validate() {
             return Err(OfflineError::Corrupt(corruption.to_owned()));
         }
         let log = Self { keyspace, recovered };
@@ -82,18 +81,13 @@ impl OfflineLog {
     }
 
     fn last(&self) -> Option<LogId> {
-        self.snapshot_ahead().or(self.last_entry())
+        self.snapshot_ahead().or(self.recovered.last())
     }
 
     /// A crash between storing a received snapshot and purging leaves the snapshot ahead of the log.
     fn snapshot_ahead(&self) -> Option<LogId> {
         let (id, _) = self.recovered.snapshot?;
-        self.last_entry().is_none_or(|last| last != id && last.index <= id.index).then_some(id)
-    }
-
-    fn last_entry(&self) -> Option<LogId> {
-        let purged = self.recovered.purged.map(|(id, _)| id);
-        self.recovered.last_entry().map(|entry| entry.id).or(purged)
+        self.recovered.last().is_none_or(|last| last != id && last.index <= id.index).then_some(id)
     }
 
     pub fn end(&self) -> LogEnd {
@@ -167,21 +161,12 @@ impl OfflineLog {
         }
         let keyspace = self.keyspace;
         let positions = self.recovered.highest + 1..;
-        let put = |(position, (header, payload)): (u64, (RecordHeader, Bytes))| Op::Put {
-            keyspace,
-            seq: Seq(position),
-            class: PutClass::Reserved,
-            meta: header.encode(),
-            payload: Payload::Bytes(payload),
+        let put = |(position, (header, payload)): (u64, (RecordHeader, Bytes))| {
+            header.put(keyspace, Seq(position), PutClass::Reserved, payload)
         };
-        let mut ops: Vec<Op> = positions.zip(records).map(put).collect();
-        // Release the superseded vote.
-        ops.extend(self.recovered.vote.map(|(_, at)| Op::Release {
-            keyspace,
-            first: at,
-            last: at,
-        }));
-        ops
+        // The previous vote is superseded.
+        let release_vote = |(_, at)| Op::Release { keyspace, first: at, last: at };
+        positions.zip(records).map(put).chain(self.recovered.vote.map(release_vote)).collect()
     }
 }
 
@@ -234,12 +219,10 @@ impl RecoveredLog {
             (RecordHeader::Snapshot(id), snapshot::encode(&meta, state)),
             (RecordHeader::Purged(id), Bytes::new()),
         ] {
-            let (seq, meta) = (Seq(self.highest + 1), header.encode());
-            self.add_record(seq, meta.as_slice(), 0);
-            let (class, payload) = (PutClass::Reserved, Payload::Bytes(payload));
-            ops.push(Op::Put { keyspace, seq, class, meta, payload });
+            let seq = Seq(self.highest + 1);
+            self.add_record(seq, header.encode().as_slice(), 0);
+            ops.push(header.put(keyspace, seq, PutClass::Reserved, payload));
         }
-        self.validate();
-        self.corruption().map_or(Ok(ops), |reason| Err(OfflineError::Corrupt(reason.to_owned())))
+        self.validate().map_or(Ok(ops), |reason| Err(OfflineError::Corrupt(reason.to_owned())))
     }
 }

@@ -13,10 +13,13 @@
 //! Snapshot            The state and membership at an index. The highest index takes precedence.
 //! Body(key)           A body that the state machine relocated or that a snapshot transfer brought.
 //! ```
+//!
+//! [`crate::group_log`] lists when each record is written, and the steps to add one.
 
-use bytes::{Buf, BufMut};
-use journal::op;
+use bytes::{Buf, BufMut, Bytes};
+use journal::op::{self, Op, PutClass};
 use model::DecodeError;
+use model::id::{KeyspaceId, Seq};
 
 use crate::types::{LogId, Vote, log_id, vote};
 
@@ -73,6 +76,11 @@ impl EntryKind {
 }
 
 impl RecordHeader {
+    /// Returns the operation that stores a record with this header at position `seq`.
+    pub(crate) fn put(&self, keyspace: KeyspaceId, seq: Seq, class: PutClass, bytes: Bytes) -> Op {
+        Op::Put { keyspace, seq, class, meta: self.encode(), payload: op::Payload::Bytes(bytes) }
+    }
+
     pub(crate) fn encode(&self) -> op::RecordMeta {
         let mut bytes = Vec::with_capacity(op::RecordMeta::MAX_LEN);
         let put_id = |bytes: &mut Vec<u8>, code: u8, id: &LogId| {

@@ -84,6 +84,11 @@ impl RecoveredLog {
         self.stored.last().filter(|entry| entry.id.index >= self.first_index())
     }
 
+    /// The ID of the last entry, or of the last purged entry if the log is empty.
+    pub(crate) fn last(&self) -> Option<LogId> {
+        self.last_entry().map(|entry| entry.id).or(self.purged.map(|(id, _)| id))
+    }
+
     /// Sets the keyspace, for a member that does not use [`GroupId::keyspace`].
     #[must_use]
     pub fn with_keyspace(self, keyspace: KeyspaceId) -> Self {
@@ -191,8 +196,8 @@ impl RecoveredLog {
     }
 
     /// Checks that the log has no gaps and a snapshot covers the purged entries. Call after all
-    /// records are added.
-    pub(crate) fn validate(&mut self) {
+    /// records are added. Returns the [corruption](Self::corruption), if any.
+    pub(crate) fn validate(&mut self) -> Option<&str> {
         if let Some((purged, _)) = self.purged
             && self.snapshot.is_none_or(|(snapshot, _)| snapshot.index < purged.index)
         {
@@ -206,5 +211,6 @@ impl RecoveredLog {
         if let Some((index, expected)) = gap {
             self.mark_corrupt(format!("entry {expected} is missing before {index}"));
         }
+        self.corruption()
     }
 }

@@ -3,6 +3,17 @@
 //! One-way messages carry log replication; requests carry the infrequent operations. Both
 //! have the derived encoding, as do the responses. It includes the fields of openraft's types, so
 //! an upgrade of openraft can change it.
+//!
+//! # Adding a message or request
+//!
+//! 1. Add the variant at the end of its enum, because its index is encoded. A message must start with
+//!    the group ([`message_group`]). List a request that concerns elections in
+//!    [`is_election_request`].
+//! 2. Send it only once the [cluster version](model::version) includes it: an older node drops the
+//!    message or rejects the request as malformed. This crate does not know that version, so the
+//!    caller of the host must check it. Accept the new variant at all times.
+//! 3. Handle it in `Host::on_message` or `HostShared::handle_request`, and add a golden sample to
+//!    `tests/codec.rs`.
 
 use bytes::Bytes;
 use model::{DecodeError, codec};

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use journal::error::ReadError;
-use journal::op::{Lsn, Op, Payload as RecordPayload, PutClass};
+use journal::op::{Lsn, Op, PutClass};
 use model::id::{KeyspaceId, Seq};
 use tokio::sync::oneshot;
 
@@ -87,8 +87,7 @@ impl StoredLog {
     /// Checks for damage before the group starts, because starting releases records that a salvage
     /// needs.
     pub async fn find_damage(&mut self) -> Option<String> {
-        self.recovered.validate();
-        if let Some(corruption) = self.recovered.corruption() {
+        if let Some(corruption) = self.recovered.validate() {
             return Some(corruption.to_owned());
         }
         let snapshot = self.recovered.snapshot;
@@ -277,10 +276,9 @@ impl StoredLog {
     }
 
     fn put_op(&mut self, header: &RecordHeader, payload: Bytes) -> Op {
-        let (seq, meta) = (Seq(self.recovered.highest + 1), header.encode());
-        self.recovered.add_record(seq, meta.as_slice(), 0);
-        let (class, payload) = (PutClass::Log, RecordPayload::Bytes(payload));
-        Op::Put { keyspace: self.keyspace, seq, class, meta, payload }
+        let seq = Seq(self.recovered.highest + 1);
+        self.recovered.add_record(seq, header.encode().as_slice(), 0);
+        header.put(self.keyspace, seq, PutClass::Log, payload)
     }
 
     async fn write_durably(&mut self, ops: Vec<Op>) -> io::Result<()> {

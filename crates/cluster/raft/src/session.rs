@@ -15,12 +15,12 @@
 //! information.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
-use std::{fmt, io};
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
@@ -70,8 +70,8 @@ pub(crate) struct AppendSessions {
     /// The connection generation and commit index that each follower has acknowledged. Valid only
     /// for that connection, because the follower may restart before the next.
     acked_commits: Mutex<BTreeMap<NodeId, (u64, Option<LogId>)>>,
-    /// Number of outgoing snapshot transfers.
-    snapshot_transfers: AtomicUsize,
+    /// Each outgoing snapshot transfer holds a clone.
+    snapshot_transfers: Arc<()>,
 }
 
 /// The vote and last entry of a leader entering hibernation. All its entries are committed.
@@ -79,16 +79,6 @@ pub(crate) struct AppendSessions {
 pub(crate) struct HibernatingLeader {
     pub(crate) vote: Vote,
     pub(crate) last: Option<LogId>,
-}
-
-/// Counts a snapshot transfer as in progress until dropped.
-#[derive(Debug)]
-pub(crate) struct SnapshotSendGuard(Arc<AppendSessions>);
-
-impl Drop for SnapshotSendGuard {
-    fn drop(&mut self) {
-        self.0.snapshot_transfers.fetch_sub(1, Ordering::Relaxed);
-    }
 }
 
 impl AppendSessions {
@@ -115,13 +105,13 @@ impl AppendSessions {
         self.acked_commits.lock().get(&node).filter(|acked| acked.0 == link)?.1
     }
 
-    pub(crate) fn track_snapshot_send(self: &Arc<Self>) -> SnapshotSendGuard {
-        self.snapshot_transfers.fetch_add(1, Ordering::Relaxed);
-        SnapshotSendGuard(Arc::clone(self))
+    /// A snapshot counts as being sent until the result is dropped.
+    pub(crate) fn track_snapshot_send(&self) -> Arc<()> {
+        Arc::clone(&self.snapshot_transfers)
     }
 
     pub(crate) fn is_sending_snapshot(&self) -> bool {
-        self.snapshot_transfers.load(Ordering::Relaxed) > 0
+        Arc::strong_count(&self.snapshot_transfers) > 1
     }
 
     /// Ends all sessions as if their followers had closed them. openraft then opens new ones.
@@ -151,12 +141,6 @@ pub(crate) struct Route {
     pub(crate) sessions: Arc<AppendSessions>,
     /// Whether the follower may learn of commits up to [`COMMIT_DELAY`] late.
     pub(crate) delays_commits: bool,
-}
-
-impl fmt::Debug for Route {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} to {}", self.address.get(), self.to)
-    }
 }
 
 /// An unacknowledged append.

@@ -26,9 +26,8 @@ use tokio::sync::oneshot;
 
 use crate::api::{EntryBodies, RequestError, Transport, UnreadableRecord};
 use crate::codec::{encode_meta, take_meta};
-use crate::group::GroupAddress;
+use crate::group::{Group, GroupAddress};
 use crate::group_log::GroupLog;
-use crate::inbox::Raft;
 use crate::rpc::Request;
 use crate::snapshot::{ReceivedBodies, SnapshotPayload};
 use crate::state_machine_handle::StateMachineHandle;
@@ -321,16 +320,34 @@ impl IncomingTransfer {
     }
 }
 
-/// Installs a received snapshot. Returns this node's vote, or `None` if openraft has stopped.
-pub(crate) async fn install(
-    raft: &Raft,
-    log: &GroupLog,
-    complete: ReceivedSnapshot,
-) -> Option<Vote> {
-    let ReceivedSnapshot { vote, snapshot, bodies } = complete;
-    let response = raft.install_full_snapshot(vote, snapshot).await.ok()?;
-    release_bodies(log, &bodies.lock());
-    Some(response.vote)
+impl Group {
+    /// Handles a snapshot chunk. Returns the response, or `None` to reject the chunk.
+    pub(crate) async fn on_snapshot_chunk(
+        self: &Arc<Self>,
+        from: NodeId,
+        session: u64,
+        seq: u64,
+        chunk: Chunk,
+    ) -> Option<Bytes> {
+        let instance = self.wake().await.ok()?;
+        let progress = {
+            let mut transfer = self.incoming_snapshot.lock();
+            IncomingTransfer::on_chunk(&mut transfer, &self.log, from, session, seq, chunk)?
+        };
+        match progress {
+            TransferProgress::InProgress { last_lsn } => {
+                // Apply backpressure if the disk is full or slower than the network.
+                self.log.wait_durable(last_lsn).await.ok()?;
+                Some(codec::encode(&self.applied()))
+            }
+            TransferProgress::Complete(complete) => {
+                let ReceivedSnapshot { vote, snapshot, bodies } = *complete;
+                let response = instance.raft.install_full_snapshot(vote, snapshot).await.ok()?;
+                release_bodies(&self.log, &bodies.lock());
+                Some(codec::encode(&response.vote))
+            }
+        }
+    }
 }
 
 fn release_bodies(log: &GroupLog, bodies: &[(u64, Seq)]) {

@@ -33,7 +33,6 @@ pub(crate) struct AppliedState {
 }
 
 /// The `RaftStateMachine` of one openraft instance.
-#[derive(Debug)]
 pub(crate) struct StateMachineAdapter {
     group: GroupId,
     instance_id: u64,

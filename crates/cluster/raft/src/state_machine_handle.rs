@@ -4,7 +4,6 @@
 //! vote for itself is committed *and* an entry of that term, normally its no-op entry, is applied.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -41,14 +40,6 @@ struct State {
     /// The last term in which this node gave up leadership.
     step_down_term: u64,
     failed: bool,
-}
-
-impl fmt::Debug for StateMachineHandle {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StateMachineHandle")
-            .field("leader_term", &self.leader_term)
-            .finish_non_exhaustive()
-    }
 }
 
 impl StateMachineHandle {

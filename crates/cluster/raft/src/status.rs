@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 use model::id::NodeId;
 
 use crate::api::{Role, StateMachine};
-use crate::group::GroupId;
-use crate::host::{Group, Host, HostShared};
+use crate::group::{Group, GroupId};
+use crate::host::{Host, HostShared};
 
 /// The status of a group as seen by this node.
 #[derive(Debug, Clone, PartialEq, Eq)]

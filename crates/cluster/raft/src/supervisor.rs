@@ -29,8 +29,8 @@ use openraft::type_config::alias::InstantOf;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::group::GroupId;
-use crate::host::{FailureDetection, Group, HostShared};
+use crate::group::{Group, GroupId};
+use crate::host::{FailureDetection, HostShared};
 use crate::rpc::Request;
 use crate::supervisor::plan::{ElectionPlanner, LeaderProbeReply, Plan};
 use crate::types::{LogId, Types};
@@ -105,7 +105,12 @@ pub(crate) struct ElectionState {
     /// The term in which this node lost its majority as leader.
     pub(crate) quorum_lost_term: Option<u64>,
     probe: ProbeValidity,
-    doubt: LeaderDoubt,
+    /// A leader that has closed its session and may still lead, so probes get no definite reply.
+    /// Lasts until the next round has decided, or until that leader sends a probe itself.
+    ///
+    /// While a leader replaces its session, this node has no contact with it. If it replied that it
+    /// has no leader, a voter that cannot reach the leader would campaign and depose it.
+    unverified_leader: Option<NodeId>,
     /// Whether this node must not campaign.
     pub(crate) is_paused: bool,
 }
@@ -123,29 +128,6 @@ enum ProbeValidity {
     /// A session has closed, so a reply may be outdated. It makes no contact, and the next round
     /// probes again.
     Overtaken,
-}
-
-/// Tracks the race between a peer's probe and a leader that replaces its append session.
-///
-/// Between the two sessions this node has no contact with the leader. If it replied that it has no
-/// leader, a voter that cannot reach the leader would campaign and depose it.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum LeaderDoubt {
-    /// The contact, or its absence, can be reported.
-    #[default]
-    Resolved,
-    /// This leader has closed its session and may still lead, so probes get no definite reply.
-    /// Lasts until the next round has decided, or until this leader sends a probe itself.
-    Unverified(NodeId),
-}
-
-impl LeaderDoubt {
-    /// Resolves the doubt if it concerns `node`.
-    fn resolve(&mut self, node: NodeId) {
-        if *self == Self::Unverified(node) {
-            *self = Self::Resolved;
-        }
-    }
 }
 
 /// The inputs of an election decision. While they are unchanged, a peer's probe need not trigger
@@ -232,7 +214,7 @@ async fn run_round(shared: &Arc<HostShared>, to_probe: Option<BTreeSet<GroupId>>
         if !is_leaderless {
             let mut election = group.election.lock();
             (election.deferred_since, election.last_decision) = (None, None);
-            election.doubt = LeaderDoubt::Resolved;
+            election.unverified_leader = None;
         }
         is_leaderless
     });
@@ -382,14 +364,14 @@ fn apply_probe_replies(
     let (id, local_id, last) = (group.id, shared.options.local_id, group.log.last());
     let planner = ElectionPlanner { group: id, local_id, term, last, voters, deferred_for };
     let plan = planner.decide(replies);
-    let mut doubt = LeaderDoubt::Resolved;
+    let mut unverified_leader = None;
     if let Plan::Follow { leader, term } = plan {
         shared.on_leader_contact(group, leader, term, Sessionless);
         group.state_machine.on_leader(term, leader);
         // Checked after the contact is recorded, so that a session that closes later finds it.
         if group.election.lock().probe == ProbeValidity::Overtaken {
             let dropped = group.contact.lock().take_if(|contact| contact.source == Sessionless);
-            doubt = dropped.map_or(doubt, |contact| LeaderDoubt::Unverified(contact.leader));
+            unverified_leader = dropped.map(|contact| contact.leader);
         }
     }
     let is_leaderless = |reply: &&(NodeId, LeaderProbeReply)| {
@@ -397,7 +379,7 @@ fn apply_probe_replies(
     };
     let leaderless_peers = replies.iter().filter(is_leaderless).map(|(node, _)| *node).collect();
     let mut election = group.election.lock();
-    election.doubt = doubt;
+    election.unverified_leader = unverified_leader;
     election.last_decision = Some(DecisionInputs { term, last, leaderless_peers });
     match plan {
         Plan::Defer => _ = election.deferred_since.get_or_insert_with(Types::now),
@@ -502,7 +484,7 @@ impl HostShared {
             contact.leader == leader && [Session(session), Sessionless].contains(&contact.source)
         });
         if closed.is_some() {
-            group.election.lock().doubt = LeaderDoubt::Unverified(leader);
+            group.election.lock().unverified_leader = Some(leader);
             self.wakeup.check_group(group.id);
         }
     }
@@ -522,9 +504,9 @@ impl HostShared {
         }
         let (last, is_candidate) = (group.log.last(), group.state_machine.ballot.is_candidate());
         // An election that has begun, as in a leadership transfer, must be reported.
-        let doubt = group.election.lock().doubt;
+        let unverified_leader = group.election.lock().unverified_leader;
         let is_following = !is_candidate && group.log.vote().is_some_and(|vote| vote.committed);
-        if is_following && matches!(doubt, LeaderDoubt::Unverified(leader) if self.is_up(leader)) {
+        if is_following && unverified_leader.is_some_and(|leader| self.is_up(leader)) {
             return LeaderProbeReply::Unknown;
         }
         LeaderProbeReply::Leaderless { term, last, is_candidate }
@@ -543,7 +525,7 @@ impl HostShared {
             // A leader does not send probes, so stop treating the sender as the leader. An open
             // append session is better evidence: it can overtake a probe sent before the election.
             group.contact.lock().take_if(|it| it.leader == from && it.source == Sessionless);
-            group.election.lock().doubt.resolve(from);
+            group.election.lock().unverified_leader.take_if(|leader| *leader == from);
             // A hibernating leader sends nothing, so only this tells it of a later term.
             let elected_term = group.state_machine.elected_term();
             if elected_term.is_some_and(|elected| elected < *term) && group.voters().contains(&from)

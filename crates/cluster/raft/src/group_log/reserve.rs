@@ -29,7 +29,7 @@ impl GroupLog {
     pub(crate) fn is_blocked(&self) -> bool {
         let watermark = &self.storage.watermark;
         let (durable, state) = (watermark.durable(), self.state.lock());
-        watermark.is_full() && (durable < state.log_put_lsn || state.awaits_space)
+        watermark.is_full() && (durable < state.log_put_lsn || state.snapshots.awaits_space)
     }
 
     pub(super) fn release_reserve(&self, state: &mut State) {
@@ -91,7 +91,7 @@ impl GroupLog {
         let (position, lsn) = {
             let mut state = self.state.lock();
             let (position, log_put_lsn) = (state.allocate_position(), state.log_put_lsn);
-            let op = self.put_op(position, class, &RecordHeader::Snapshot(id), payload);
+            let op = RecordHeader::Snapshot(id).put(self.keyspace, position, class, payload);
             let lsn = self.submit(&mut state, vec![op]);
             // Entries may overtake a snapshot.
             state.log_put_lsn = log_put_lsn;

@@ -5,7 +5,8 @@ use std::io;
 use bytes::Bytes;
 use model::id::{KeyspaceId, Seq};
 
-use super::{EntrySlot, GroupLog};
+use super::GroupLog;
+use super::entries::EntrySlot;
 use crate::offline::LogEnd;
 use crate::record::RecordHeader;
 use crate::recovered::RecoveredEntry;
@@ -20,7 +21,7 @@ impl GroupLog {
     pub(crate) fn find_entry(&self, index: u64, anchor: LogEnd) -> Option<(EntryHeader, Seq)> {
         let state = self.state.lock();
         let get = |index: u64| {
-            let &EntrySlot { term, kind, position, bytes, .. } = state.slot(index)?;
+            let &EntrySlot { term, kind, position, bytes, .. } = state.entries.slot(index)?;
             Some(RecoveredEntry { id: log_id(term, index), kind, position, bytes })
         };
         find_matching(get, index, anchor)
@@ -28,8 +29,8 @@ impl GroupLog {
 
     pub(crate) fn entries_after_snapshot(&self) -> Vec<(LogEnd, Seq)> {
         let state = self.state.lock();
-        let first = state.snapshot.map_or(0, |(id, _)| id.index + 1);
-        let slots = (state.first_index..).zip(&state.slots).filter(|(index, _)| *index >= first);
+        let first = state.snapshots.id().map_or(0, |id| id.index + 1);
+        let slots = state.entries.iter_from(first);
         slots.map(|(index, slot)| (LogEnd { term: slot.term, index }, slot.position)).collect()
     }
 
@@ -38,19 +39,19 @@ impl GroupLog {
     pub(crate) async fn restore_entry(&self, id: LogId, payload: Bytes) -> io::Result<()> {
         let (old, position, lsn) = {
             let mut state = self.state.lock();
-            let slot = state.slot(id.index).filter(|slot| slot.id(id.index) == id);
+            let slot = state.entries.slot(id.index).filter(|slot| slot.id(id.index) == id);
             let Some(&EntrySlot { kind, position: old, .. }) = slot else { return Ok(()) };
             let position = state.allocate_position();
             let header = RecordHeader::RestoredEntry { kind, id };
-            let op = self.put_op(position, self.class, &header, payload);
+            let op = header.put(self.keyspace, position, self.class, payload);
             (old, position, self.submit(&mut state, vec![op]))
         };
         self.wait_durable(lsn).await?;
         let mut state = self.state.lock();
         let is_committed = state.committed.is_some_and(|(last, _)| last.index >= id.index);
-        let unused = match state.slots.iter_mut().rfind(|slot| slot.position == old) {
+        let unused = match state.entries.position_mut(old) {
             Some(_) if is_committed => return Ok(()),
-            Some(slot) => std::mem::replace(&mut slot.position, position),
+            Some(current) => std::mem::replace(current, position),
             None => position,
         };
         drop(state);

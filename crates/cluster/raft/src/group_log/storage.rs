@@ -62,7 +62,8 @@ impl RaftLogReader<Types> for LogStore {
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let mut count = end.saturating_sub(start);
         loop {
-            let (range, bytes) = self.0.state.lock().prefix(start..start + count, MAX_APPEND_BYTES);
+            let (range, bytes) =
+                self.0.state.lock().entries.prefix(start..start + count, MAX_APPEND_BYTES);
             match read_within_budget(bytes, self.0.read(range, MAX_APPEND_BYTES)).await {
                 // The log was replaced while this session waited, so another node leads.
                 Ok(entries) if entries.first().is_some_and(|first| first.log_id.index != start) => {
@@ -80,7 +81,7 @@ impl RaftLogReader<Types> for LogStore {
         // An error would stop this replica, whose vote may be needed to elect an intact leader.
         self.0.mark_entry_damaged(start);
         Types::sleep(UNREADABLE_RETRY_DELAY).await;
-        let log_id = self.0.state.lock().slot(start).map(|slot| slot.id(start));
+        let log_id = self.0.state.lock().entries.slot(start).map(|slot| slot.id(start));
         let payload = Payload::Normal(ProposalData::Placeholder);
         Ok(log_id.map(|log_id| Entry { log_id, payload }).into_iter().collect())
     }

@@ -7,8 +7,9 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use openraft::type_config::TypeConfigExt;
 
+use crate::group::Group;
 use crate::hibernation::policy;
-use crate::host::{Group, HostShared};
+use crate::host::HostShared;
 use crate::types::Types;
 
 const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(20);

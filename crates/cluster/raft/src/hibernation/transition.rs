@@ -16,9 +16,10 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 
 use super::{MembershipSummary, Phase, ProposalGate, RaftInstance, Transition};
 use crate::config;
+use crate::group::Group;
 use crate::group_log::storage::LogStore;
 use crate::hibernation::policy::{Activity, WAKE_PERMIT_TIMEOUT};
-use crate::host::{FailureDetection, Group, GroupError, HostShared, NotLeader};
+use crate::host::{FailureDetection, GroupError, HostShared, NotLeader};
 use crate::inbox::Raft;
 use crate::network::NetworkFactory;
 use crate::rpc::Message;
@@ -204,20 +205,15 @@ impl Group {
         let (log, state_machine) = (Arc::clone(&self.log), Arc::clone(&self.state_machine));
         let sessions = Arc::new(AppendSessions::default());
         *self.sessions.lock() = Some(Arc::clone(&sessions));
-        let transport = Arc::clone(&shared.transport);
-        let address = self.address.clone();
         let network = NetworkFactory {
-            address: address.clone(),
-            transport: Arc::clone(&transport),
             links: Arc::clone(&shared.links),
             sessions: Arc::clone(&sessions),
             running: watch::Sender::default(),
             // Only the metadata group has heartbeats, and every node reads its own replica of it.
             delays_commits: self.detection == FailureDetection::Supervised,
-            state_machine: Arc::clone(&state_machine),
             snapshot_sender: SnapshotSender {
-                address,
-                transport,
+                address: self.address.clone(),
+                transport: Arc::clone(&shared.transport),
                 log: Arc::clone(&log),
                 state_machine: Arc::clone(&state_machine),
             },
