@@ -20,7 +20,7 @@ use super::{PendingCommand, QueueClient, Waiter};
 use crate::connection_handle::ConnectionHandle;
 
 /// How often the publishes without a timeout are checked for publishers that have left.
-const ABANDONED_CHECK_INTERVAL: Millis = Millis(1000);
+pub(super) const ABANDONED_CHECK_INTERVAL: Millis = Millis(1000);
 
 impl QueueClient {
     fn unapplied_publishes(&self) -> impl Iterator<Item = &PendingCommand> {

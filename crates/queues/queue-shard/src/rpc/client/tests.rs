@@ -10,6 +10,7 @@ use runtime::memory::Pool;
 use tokio::sync::oneshot;
 
 use super::failover::{PairFailover, RESUBSCRIPTION_TIME};
+use super::publishes::ABANDONED_CHECK_INTERVAL;
 use super::*;
 use crate::command::{DeleteConditions, DeleteResult, IfEmpty, QueueCounts};
 use crate::connection_handle::PublisherPolicy;
