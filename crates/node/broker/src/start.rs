@@ -52,7 +52,6 @@ use queue_shard::command::{Batch, Command as ShardCommand};
 use queue_shard::router::Router;
 use queue_shard::shards::Shards;
 use queue_shard::spec::QueueSpec;
-use queue_shard::storage::ShardStorage;
 use queue_shard::totals::Totals;
 use raft::hibernation::policy::HibernationPolicy;
 use raft::recovered::RecoveredLog;

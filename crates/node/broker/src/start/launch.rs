@@ -9,7 +9,6 @@ use crate::admin::retained::LeaderReader;
 use crate::limits::Sampler;
 use crate::limits::usage::Usage;
 use crate::node::{BoundListener, Node, QuorumReplicaHealth};
-use crate::platform::Platform;
 use crate::reload::Reloader;
 use crate::{queue_types, subsystem_config};
 use client_api::status::ClientProtocol;
