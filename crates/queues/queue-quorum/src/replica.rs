@@ -11,7 +11,7 @@
 //! ```
 //!
 //! The parts share the state machine and the bodies. Each keeps the rest of its state private, and
-//! reports its deadline to [`Replica::next_deadline`]. What only a leader has is in [`LeaderState`],
+//! reports its deadline to `Replica::next_deadline`. What only a leader has is in `LeaderState`,
 //! and is dropped with the term. `deferral` lets acknowledgements wait for the next
 //! entry, and `delivery_priority` lets confirms wait for deliveries.
 
