@@ -1,12 +1,12 @@
 //! Commands for users, their permissions and their limits.
 
-use metadata::objects::user::HashingAlgorithm;
 use std::collections::BTreeMap;
 
 use admin_api::body::Named;
 use admin_api::body::definitions::{
     LimitValue, PasswordHash, PermissionSettings, TopicPermissionSettings, User, UserSettings,
 };
+use metadata::objects::user::HashingAlgorithm;
 
 use crate::cli::UserCommand;
 use crate::client::{Client, decode, error_for_status, path};

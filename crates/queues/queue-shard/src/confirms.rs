@@ -123,7 +123,6 @@ mod tests {
     use model::id::ConnectionId;
 
     use super::*;
-
     use crate::event_sink::EventSink;
 
     #[test]

@@ -130,9 +130,10 @@ fn parse_filter_values(value: &AMQPValue) -> Option<BTreeSet<Vec<u8>>> {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use super::*;
     use message::properties::Properties;
     use message::table;
+
+    use super::*;
 
     pub(crate) fn text(text: &str) -> AMQPValue {
         AMQPValue::LongString(text.into())

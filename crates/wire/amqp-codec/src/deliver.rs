@@ -9,11 +9,11 @@
 //! The route (exchange and routing key) and the properties are copied verbatim from the message.
 
 use bytes::{BufMut, BytesMut};
+use message::reader::{ReadError, Reader};
 use model::message::Message;
 
 use crate::output::{MAX_COPY_LEN, OutputBuffer};
 use crate::{content, frame, method};
-use message::reader::{ReadError, Reader};
 
 /// Class and method number of `basic.deliver`.
 pub const DELIVER: (u16, u16) = (60, 60);

@@ -10,10 +10,10 @@
 use amq_protocol::frame::WriteContext;
 use amq_protocol::protocol::{self, AMQPClass};
 use bytes::{BufMut, BytesMut};
-
-use crate::frame::{self, END, FrameKind, HEADER_LEN};
 use message::reader::Reader;
 use message::table::{self, TableError};
+
+use crate::frame::{self, END, FrameKind, HEADER_LEN};
 
 /// An error parsing a method.
 #[derive(Debug, Clone, PartialEq, Eq)]

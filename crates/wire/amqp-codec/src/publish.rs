@@ -10,6 +10,7 @@
 use std::ops::Range;
 
 use bytes::{BufMut, BytesMut};
+use message::reader::{ReadError, Reader};
 use model::message::Message;
 
 use crate::content;
@@ -17,7 +18,6 @@ use crate::deliver::put_short_string;
 use crate::frame::{self, FrameKind};
 use crate::method::{self, ArgumentsError, MethodError};
 use crate::output::OutputBuffer;
-use message::reader::{ReadError, Reader};
 
 /// Class and method number.
 pub const IDS: (u16, u16) = (60, 40);

@@ -1,16 +1,9 @@
 //! The last stage of startup: builds the node, restores its queues and starts its tasks.
 
-use super::{
-    ClusterComponents, OpenedStorage, RestoredQueues, RunningNode, StartError, ballast, integrity,
-    restore_queues,
-};
-use crate::admin::report::ReportTurns;
-use crate::admin::retained::LeaderReader;
-use crate::limits::Sampler;
-use crate::limits::usage::Usage;
-use crate::node::{BoundListener, Node, QuorumReplicaHealth};
-use crate::reload::Reloader;
-use crate::{queue_types, subsystem_config};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+
 use client_api::status::ClientProtocol;
 use cluster::alarms::Alarms;
 use cluster::channel;
@@ -39,11 +32,20 @@ use runtime::clock;
 use runtime::critical_task::spawn_critical;
 use runtime::memory::Sizes;
 use runtime::sockets::SocketBudget;
-use std::collections::HashMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
+
+use super::{
+    ClusterComponents, OpenedStorage, RestoredQueues, RunningNode, StartError, ballast, integrity,
+    restore_queues,
+};
+use crate::admin::report::ReportTurns;
+use crate::admin::retained::LeaderReader;
+use crate::limits::Sampler;
+use crate::limits::usage::Usage;
+use crate::node::{BoundListener, Node, QuorumReplicaHealth};
+use crate::reload::Reloader;
+use crate::{queue_types, subsystem_config};
 
 /// Enough for bursts and for the unacknowledged messages of busy queues. Longer backlogs belong on
 /// disk, however much memory the host has.

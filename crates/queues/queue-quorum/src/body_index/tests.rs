@@ -1,6 +1,6 @@
-use proptest::prelude::*;
-
 use std::collections::BTreeMap;
+
+use proptest::prelude::*;
 
 use super::*;
 

@@ -22,6 +22,7 @@ use metadata::objects::member::{Member, MemberStage};
 use model::id::{NodeId, Seq};
 use model::message::Message;
 use model::time::Timestamp;
+use queue_shard::body_cache::CachedBody;
 use queue_shard::browse::{BrowseBatch, BrowseRequest};
 use queue_shard::command::{Settlement, send_reply};
 use queue_shard::context::ShardContext;
@@ -39,7 +40,6 @@ use super::{MAX_READ_MESSAGES, Replica};
 use crate::body_fetch::{FetchedBody, build_response};
 use crate::body_index::{decode_body_key, encode_body_key};
 use crate::replica_host::ReplicaHost;
-use queue_shard::body_cache::CachedBody;
 
 /// Delay before the next request when no replica is reachable or a response brought no progress.
 const FETCH_RETRY_DELAY_MS: u64 = 1_000;

@@ -1,5 +1,7 @@
 mod time_budget;
 
+use std::collections::BTreeSet;
+
 use bytes::BytesMut;
 use client_api::request::Flow;
 use model::id::ConnectionId;
@@ -14,7 +16,6 @@ use queue_shard::rpc::command::SeqRange;
 use queue_shard::rpc::command::{AckMode, Admission, ConsumerSpec};
 use queue_shard::rpc::version::LATEST;
 use queue_shard::spec::Placement;
-use std::collections::BTreeSet;
 
 use super::*;
 

@@ -7,15 +7,14 @@ use model::id::ConsumerId;
 use queue_core::queue::Queue;
 use queue_shard::command::{ConsumeResult, DeleteConditions, DeleteResult, QueueCounts};
 use queue_shard::forwarder::ForwardProgress;
+use queue_shard::rpc::client::retry::Duplicate;
 use queue_shard::rpc::command::{ConsumerSpec, PublishedMessage, QueueCommand};
 use queue_shard::rpc::response::Reply;
 use queue_shard::settings::TypeSettings;
 
+use super::{Output, QueueStateMachine};
 use crate::state_machine::deduplication::PublishKey;
 use crate::state_machine::store::{Context, Published, Store};
-
-use super::{Output, QueueStateMachine};
-use queue_shard::rpc::client::retry::Duplicate;
 
 impl QueueStateMachine {
     pub(super) fn apply_command(&mut self, cx: &mut Context<'_>, command: QueueCommand) {

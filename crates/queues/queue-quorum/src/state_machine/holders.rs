@@ -9,9 +9,8 @@ use queue_core::queue::browse::HolderId;
 use queue_shard::rpc::command::SeqRange;
 use queue_shard::unacknowledged::Holder;
 
-use crate::state_machine::store::{Context, Owner};
-
 use super::{Output, QueueStateMachine};
+use crate::state_machine::store::{Context, Owner};
 
 impl QueueStateMachine {
     /// The node of a subscribed or cancelled consumer.

@@ -1,7 +1,6 @@
+use message::filter::MessageFilter;
 use message::table::Value;
 use model::refusal::RefusalKind;
-
-use message::filter::MessageFilter;
 
 use super::*;
 

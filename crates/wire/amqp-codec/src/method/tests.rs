@@ -1,11 +1,11 @@
 use amq_protocol::frame::{AMQPFrame, gen_frame};
 use amq_protocol::protocol::{basic, channel, connection, exchange, queue};
 use bytes::Buf;
+use message::table::MAX_DEPTH;
 use proptest::prelude::*;
 
 use super::*;
 use crate::testing::{field_table, mutate, short_string};
-use message::table::MAX_DEPTH;
 
 /// Generates methods with tables, flags and strings in various positions.
 #[expect(clippy::too_many_lines, reason = "a strategy for each method")]
