@@ -364,7 +364,7 @@ impl dyn AdminApi {
         Ok((Payload::decode_outcome(reply)?, name))
     }
 
-    /// Like [`Self::call_queue_server`], for a request whose `None` means that the node has stopped
+    /// Like `call_queue_server`, for a request whose `None` means that the node has stopped
     /// serving the queue.
     pub async fn read_queue<T>(
         &self,

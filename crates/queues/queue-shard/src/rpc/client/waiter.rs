@@ -1,7 +1,7 @@
 //! Recipients of the results of queue commands, and what becomes of a publish that its queue does
 //! not store.
 //!
-//! [`PendingPublish::patience`] decides how long a publish waits for an unreachable queue. The first
+//! `PendingPublish::patience` decides how long a publish waits for an unreachable queue. The first
 //! matching row applies:
 //!
 //! | Publish | Patience | When that ends |
@@ -17,7 +17,7 @@
 //! protocol at the login.
 //!
 //! A publish that must reach a queue fails instead of skipping it; see
-//! [`ConfirmTarget::may_skip_queue`].
+//! `ConfirmTarget::may_skip_queue`.
 
 use std::sync::Arc;
 
