@@ -364,7 +364,8 @@ impl Host {
     }
 
     /// Tries to stop the openraft instance of a group that [commits
-    /// early](crate::records::GroupRecords::set_early_commit), so that [`Host::propose`] applies entries directly.
+    /// early](crate::records::GroupRecords::set_early_commit), so that [`Host::propose`] applies
+    /// entries directly.
     /// No membership change may run concurrently. Not cancel safe.
     pub async fn hibernate_sole_member(&self, id: GroupId) {
         if let Some(group) = self.shared.group(id).filter(|group| group.log.commits_early()) {

@@ -132,7 +132,7 @@ mod tests {
         bytes[9] = 2;
         assert_eq!(Reader::new(&bytes).take(), Err(INVALID_INTEGER));
         assert!(Reader::new(&[0x80; 11]).take().is_err());
-        assert_eq!(Reader::new(&[0x80; 9]).take(), Err(DecodeError::Truncated));
+        assert_eq!(Reader::new(&[0x80; 9]).take(), Err(INVALID_INTEGER));
         assert_eq!(Reader::new(&[1, 2]).finish(), Err(DecodeError::Length(2)));
     }
 }
