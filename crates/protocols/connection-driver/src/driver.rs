@@ -50,8 +50,8 @@ const LOGIN_FRAMES: u64 = 8;
 /// Input after which a connection lets other tasks run. Being smaller than a consumer's window, it
 /// gives deliveries priority when the node is the bottleneck.
 const YIELD_BYTES: u64 = 64 * 1024;
-/// How long a batch may run if its permission checks wait for an external service. Confirms,
-/// heartbeats and forced closes are handled only between batches.
+/// How long a batch may run if its permission checks wait for an external service. Confirms and
+/// forced closes are handled only between batches.
 const MAX_REMOTE_BATCH_MS: u64 = 10;
 /// The same for any batch with requests that have a reply. Each batch may wait for a disk sync.
 const MAX_BATCH_MS: u64 = 250;

@@ -7,6 +7,10 @@
 //! backend announces no changes, so the connections of its users are checked periodically.
 //!
 //! This module decides when to check, and closes connections. `consumers` checks what they receive.
+//!
+//! A check runs only after a command that sets `Outcome::access_changed` in the metadata. A further
+//! kind of change must set that, and then show in `close_reason` to end a connection, or in
+//! `Access::has_same_permission` to have its consumers checked again.
 
 mod consumers;
 

@@ -165,7 +165,10 @@ impl Row {
             RecordFields::MetaUpdate { key, meta } => {
                 (PageId::of(key, Layer::Updates), new(key, meta, 0, false))
             }
-            _ => return None,
+            RecordFields::Body { .. }
+            | RecordFields::Release { .. }
+            | RecordFields::Drop { .. }
+            | RecordFields::SyncMark { .. } => return None,
         })
     }
 
@@ -283,7 +286,12 @@ impl SummaryBuilder {
                 (keyspace, ranges.remaining, ranges.bytes)
             }
             RecordFields::Drop { keyspace } => (keyspace, 0, &[][..]),
-            _ => return,
+            RecordFields::Release { .. }
+            | RecordFields::Put { .. }
+            | RecordFields::Body { .. }
+            | RecordFields::Ref { .. }
+            | RecordFields::MetaUpdate { .. }
+            | RecordFields::SyncMark { .. } => return,
         };
         for field in [keyspace.0, count.into(), ranges.len() as u64] {
             varint::put(&mut self.tombstones, field);

@@ -9,12 +9,19 @@
 //! ```
 //!
 //! Each [`Writer::step`] takes all pending operations, issues as few writes as the buffer size
-//! allows, and syncs at most once unless a segment fills up. A dedicated thread calls it in
+//! allows, and syncs at most once unless it leaves a segment. A dedicated thread calls it in
 //! production, and tests call it inline. The writer blocks only on the disk. The
 //! [`crate::segment_worker`] prepares and frees files, and its results are inputs to later steps.
 //!
 //! When free segments run short, [`reserve`] decides which writes proceed. Its table also shows where
 //! each class of write waits, and which of the three watermarks it holds back meanwhile.
+//!
+//! A new [`Op`] that needs a record changes the stored format, and so needs a cluster version. Apart
+//! from the arms that the compiler asks for here, in `format`, `summary` and the replay, it needs:
+//!
+//! - a decision in `Op::is_urgent` and in the classes of [`reserve`];
+//! - a row or a tombstone in the segment's summary, because recovery and compaction read only that;
+//! - its encoding for the backup of a pair, in `ops.rs` of `journal-pair`.
 //!
 //! Invariants:
 //!
