@@ -16,7 +16,6 @@ x-environment: &environment
   LEVERET_CLUSTER__NAME: leveret
   LEVERET_CLUSTER__SECRET: ${LEVERET_SECRET:?set LEVERET_SECRET to at least 16 characters}
   LEVERET_CLUSTER__PEERS: a@a:25672,b@b:25672,c@c:25672
-  LEVERET_QUORUM_QUEUE__CONTINUOUS_MEMBERSHIP_RECONCILIATION__ENABLED: "true"
   # The administrator that is created on first boot, instead of guest.
   LEVERET_DEFAULT_USER: admin
   LEVERET_DEFAULT_PASS: ${LEVERET_PASSWORD:?set LEVERET_PASSWORD}

@@ -64,6 +64,7 @@ mod rabbitmq_config;
 mod reconciliation;
 mod reconciliation_outcomes;
 mod reload;
+mod replicated_classic;
 mod requeue;
 mod retirement;
 mod routing;

@@ -317,7 +317,7 @@ fn interrupted_forget_leaves_members_until_auto_remove() {
         .set(&format!("{CONFIG_PREFIX}.target_group_size"), "3")
         .prepare();
     for node in 0..4 {
-        cluster.node(node).write_config("log.level = \"info\"\n");
+        cluster.node(node).write_config(&format!("{CONFIG_PREFIX}.auto_remove = false\n"));
         cluster.spawn(node);
     }
     cluster.await_formed();

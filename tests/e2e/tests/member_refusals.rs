@@ -30,7 +30,7 @@ pub(crate) struct BulkCase {
 const NOT_FOUND: &str = "Not Found";
 const UNKNOWN_QUEUE: &str = "Queue 'absent' in virtual host '/' does not exist";
 const CLASSIC_QUEUE: &str =
-    "Queue 'classic' in virtual host '/' is a classic queue, which has no members";
+    "Queue 'classic' in virtual host '/' is a classic queue with one copy, which has no members";
 const UNKNOWN_NODE: &str = "Node leveret@n9 is not a member of the cluster";
 
 #[expect(clippy::too_many_lines, reason = "a table of cases")]

@@ -20,10 +20,7 @@ const CONVERGENCE_TIMEOUT: Duration = Duration::from_mins(2);
 /// Configures a reconciler that reacts quickly to triggers. The periodic interval is too long to
 /// elapse during a test.
 fn setup(nodes: usize) -> ClusterBuilder {
-    ClusterBuilder::new()
-        .size(nodes)
-        .set(&format!("{CONFIG_PREFIX}.enabled"), "true")
-        .set(&format!("{CONFIG_PREFIX}.trigger_interval"), "300ms")
+    ClusterBuilder::new().size(nodes).set(&format!("{CONFIG_PREFIX}.trigger_interval"), "300ms")
 }
 
 /// Returns the member nodes of `queue` if it has a leader and all its members are running voters.
@@ -175,7 +172,7 @@ fn setting_policy_grows_queues_and_clearing_does_not_shrink() {
     assert_eq!(await_size(&cluster, 0, "small", 3).len(), 3);
     assert_eq!(cluster.api(0).get_json("reconciliation").as_array().unwrap().len(), 3);
     // A step is counted on completion, slightly after its voter becomes visible.
-    until_equal("four steps are counted", &4, || {
+    until_equal("a step is counted for each queue", &2, || {
         let reports = cluster.api(0).get_json("reconciliation");
         let nodes = reports.as_array().cloned().unwrap_or_default();
         nodes.iter().filter_map(|node| node["done"]["add"].as_u64()).sum::<u64>()
@@ -241,8 +238,8 @@ fn members_of_forgotten_node_are_replaced_under_load() {
 #[test]
 fn settings_are_reloaded_at_runtime() {
     let mut cluster = ClusterBuilder::new().prepare();
-    cluster.node(0).write_config("log.level = \"info\"\n");
     for node in 0..3 {
+        cluster.node(node).write_config(&format!("{CONFIG_PREFIX}.enabled = false\n"));
         cluster.spawn(node);
     }
     cluster.await_formed();
@@ -342,7 +339,7 @@ fn failed_addition_is_rolled_back_and_retried_on_another_node() {
     assert!(cluster.api(0).put("policies/%2F/p", &policy).status < 300);
     let chosen = until_some("a node is chosen", || {
         let step = plan(&cluster, 0, "q")["steps"][0]["step"].as_str()?.to_owned();
-        (0..5).find(|node| step == format!("add a member on n{node}"))
+        (0..5).find(|node| step.starts_with(&format!("add members on n{node} and ")))
     });
     // Pause the chosen node, so that it still appears to be up when the step starts.
     cluster.pause(chosen);
@@ -355,7 +352,7 @@ fn failed_addition_is_rolled_back_and_retried_on_another_node() {
     let name = format!("leveret@n{chosen}");
     let failed = plan(&cluster, 0, "q");
     let failure = failed["last_failure"].as_str().unwrap_or_default();
-    assert!(failure.starts_with(&format!("add a member on n{chosen}: ")), "{failed}");
+    assert!(failure.starts_with(&format!("add members on n{chosen} and ")), "{failed}");
     until_equal("the addition is rolled back", &json!(["leveret@n0"]), || {
         cluster.queue_info(0, "q")["members"].clone()
     });

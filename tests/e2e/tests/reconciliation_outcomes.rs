@@ -192,7 +192,7 @@ fn a_queue_grows_as_nodes_join() {
 fn outcomes_with_five_nodes() {
     let setup =
         ClusterBuilder::new().size(5).proxied().set(&format!("{CONFIG_PREFIX}.enabled"), "true");
-    let setup = setup.set(&format!("{CONFIG_PREFIX}.auto_remove"), "true");
+    let setup = setup.set(&format!("{CONFIG_PREFIX}.replace_after"), "none");
     let mut cluster = setup.set(&format!("{CONFIG_PREFIX}.trigger_interval"), "300ms").start();
     drained_leader_leaves_reconciliation_to_its_successor(&cluster);
     let queues = declare_until_on(&cluster, "n4", 3);

@@ -259,7 +259,6 @@ fn upgrades_keep_confirmed_messages() {
             runbook.run("Restart the node");
         }
         check_cluster(&cluster);
-        runbook.run("Rebalance the leaders");
         assert!(runbook.run("Finalise the upgrade").contains("leveret_0.5.0\tenabled"));
         for load in loads {
             load.finish(SYNC_TIMEOUT).assert_valid();

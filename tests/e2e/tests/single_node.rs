@@ -46,9 +46,12 @@ fn grow(cluster: &mut Cluster) {
     cluster.start(0);
     await_three_voters(cluster, "quorum");
     // Both groups need node 0 for a majority until their last promotion is committed.
-    for message in ["promoted node to metadata voter", "added quorum queue member"] {
+    for (message, count) in
+        [("promoted node to metadata voter", 2), ("added quorum queue member", 1)]
+    {
         until(message, || {
-            cluster.nodes.iter().map(|node| node.log().matches(message).count()).sum::<usize>() >= 2
+            cluster.nodes.iter().map(|node| node.log().matches(message).count()).sum::<usize>()
+                >= count
         });
     }
 }

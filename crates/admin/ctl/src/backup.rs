@@ -150,7 +150,7 @@ fn write_backup(
             String::new()
         } else {
             // Waiting again for each queue of a node that is down could take hours.
-            let home = queue.kind.capabilities().home_node.then_some(queue.home);
+            let home = Some(queue.home).filter(|_| !queue.has_raft_group());
             let nodes: BTreeSet<u64> = queue.nodes().chain(home).map(|node| node.0).collect();
             let placement = (queue.journal.clone(), nodes);
             let may_wait = !unavailable_placements.contains(&placement);

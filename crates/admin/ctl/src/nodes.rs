@@ -81,6 +81,7 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &NodeCommand) -> Res
         }
         NodeCommand::AwaitOnlineSynchronizedMirror => {
             lifecycle::await_check(cx, "journals-are-in-sync")?;
+            lifecycle::await_check(cx, "node-is-quorum-critical")?;
         }
         NodeCommand::PostUpgrade => rebalance(cx, &QueueSelection::default())?,
         NodeCommand::Shutdown { no_wait } => lifecycle::shut_down(cx, *no_wait)?,

@@ -5,6 +5,7 @@
 //! ```
 
 pub(crate) mod backlog;
+mod copies;
 pub(crate) mod discards;
 pub(crate) mod kind;
 pub(crate) mod replicas;

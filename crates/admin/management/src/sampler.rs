@@ -190,6 +190,7 @@ mod tests {
                 stats: QueueStats { ready, ..QueueStats::default() },
                 voters: Vec::new(),
                 learners: Vec::new(),
+                catching_up: Vec::new(),
                 consumers: Vec::new(),
             }],
             ..NodeReport::empty(NodeId(node))

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use metadata::objects::queue::{Queue, QueueKind};
+use metadata::objects::queue::Queue;
 use metadata::state::State;
 use model::address::short_node_name;
 use model::counters::{ByteCounters, ChurnCounters, ExchangeCounters, MessageCounters};
@@ -92,12 +92,16 @@ pub struct QueueInfo {
 pub struct QueuePlacement {
     /// The home node or leader, or the first member if no leader is known.
     pub node: String,
-    /// The leader of a quorum queue, or the home node of a classic queue.
+    /// The leader of a Raft group, or else the home node.
     pub leader: Option<String>,
     /// The nodes that have a replica.
     pub members: Vec<String>,
     /// The members that responded.
     pub online: Vec<String>,
+    /// The members other than `node`.
+    pub followers: Vec<String>,
+    /// The followers that responded, vote and have caught up.
+    pub synchronised: Vec<String>,
     /// Whether the leader or home node itself responded.
     pub has_leader: bool,
 }
@@ -150,6 +154,7 @@ struct PlacementIds {
     leader: Option<NodeId>,
     members: NodeIds,
     online: NodeIds,
+    synchronised: NodeIds,
     has_leader: bool,
     /// Whether most voters are online. Without a leader's report, all members count as voters.
     has_majority: bool,
@@ -157,14 +162,13 @@ struct PlacementIds {
 
 impl PlacementIds {
     fn from_metadata(queue: &Queue) -> Self {
-        let members: NodeIds = match queue.kind {
-            QueueKind::Classic => smallvec![queue.home],
-            QueueKind::Quorum | QueueKind::Stream => queue.nodes().collect(),
-        };
+        let members: NodeIds =
+            if queue.has_raft_group() { queue.nodes().collect() } else { smallvec![queue.home] };
         Self {
             node: members.first().copied().unwrap_or(queue.home),
             leader: members.first().copied(),
             online: members.clone(),
+            synchronised: NodeIds::new(),
             members,
             has_leader: true,
             has_majority: true,
@@ -183,6 +187,10 @@ impl PlacementIds {
             leader: self.leader.as_ref().map(name),
             members: sorted(&self.members),
             online: sorted(&self.online),
+            followers: sorted(
+                &self.members.iter().copied().filter(|it| *it != self.node).collect(),
+            ),
+            synchronised: sorted(&self.synchronised),
             has_leader: self.has_leader,
         }
     }
@@ -229,12 +237,10 @@ pub fn merge(
         if !query.cluster_wide && entries.iter().all(|entry| entry.hosted.is_none()) {
             continue;
         }
-        let (report, ids) = match queue.kind {
-            QueueKind::Classic => merge_classic(queue, &entries),
-            QueueKind::Quorum | QueueKind::Stream => merge_quorum(queue, &entries),
-        };
+        let merge = if queue.has_raft_group() { merge_group } else { merge_single };
+        let (report, ids) = merge(queue, &entries);
         let reported_state = report.map(|report| report.stats.state).unwrap_or_default();
-        let state = derive_state(queue.kind, reported_state, &ids);
+        let state = derive_state(queue, reported_state, &ids);
         let report = report
             .or_else(|| most_advanced_replica(&entries).filter(|_| state == QueueState::Minority));
         let has_stats = report.is_some() || state == QueueState::Running;
@@ -383,7 +389,7 @@ fn most_advanced_replica<'a>(entries: &QueueEntries<'a>) -> Option<&'a QueueRepo
     })
 }
 
-fn merge_classic<'a>(
+fn merge_single<'a>(
     queue: &Queue,
     entries: &QueueEntries<'a>,
 ) -> (Option<&'a QueueReport>, PlacementIds) {
@@ -398,7 +404,7 @@ fn merge_classic<'a>(
     (home.and_then(|home| home.hosted), ids)
 }
 
-fn merge_quorum<'a>(
+fn merge_group<'a>(
     queue: &Queue,
     entries: &QueueEntries<'a>,
 ) -> (Option<&'a QueueReport>, PlacementIds) {
@@ -419,6 +425,10 @@ fn merge_quorum<'a>(
     };
     let leader = leader_report.map(|(node, _)| node).or_else(leader_hint);
     let has_majority = voters.iter().copied().filter(is_online).count() * 2 > voters.len();
+    let is_synchronised = |node: &NodeId| {
+        leader_report.is_some_and(|(leader, it)| *node != leader && !it.catching_up.contains(node))
+    };
+    let synchronised = voters.iter().copied().filter(is_online).filter(is_synchronised).collect();
     let mut members = voters;
     members.extend_from_slice(learners);
     let ids = PlacementIds {
@@ -426,22 +436,22 @@ fn merge_quorum<'a>(
         leader,
         online: members.iter().copied().filter(is_online).collect(),
         members,
+        synchronised,
         has_leader: leader_report.is_some(),
         has_majority,
     };
     (leader_report.map(|(_, hosted)| hosted), ids)
 }
 
-/// Applies RabbitMQ's rules: a quorum queue is `minority` if too few voters are online, and `down`
+/// Applies RabbitMQ's rules: a replicated queue is `minority` if too few voters are online, and `down`
 /// if none is online or if it has a majority but no leader.
-fn derive_state(kind: QueueKind, reported: QueueState, ids: &PlacementIds) -> QueueState {
-    match kind {
-        QueueKind::Classic if ids.has_leader => reported,
-        QueueKind::Classic => QueueState::Down,
-        QueueKind::Quorum | QueueKind::Stream if ids.online.is_empty() => QueueState::Down,
-        QueueKind::Quorum | QueueKind::Stream if !ids.has_majority => QueueState::Minority,
-        QueueKind::Quorum | QueueKind::Stream if !ids.has_leader => QueueState::Down,
-        QueueKind::Quorum | QueueKind::Stream => reported,
+fn derive_state(queue: &Queue, reported: QueueState, ids: &PlacementIds) -> QueueState {
+    if queue.has_raft_group() && !ids.online.is_empty() && !ids.has_majority {
+        QueueState::Minority
+    } else if ids.online.is_empty() || !ids.has_leader {
+        QueueState::Down
+    } else {
+        reported
     }
 }
 

@@ -10,8 +10,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use model::DecodeError;
 use model::flow::FlowReason;
 use model::id::{NodeId, QueueId};
+use model::version::V2;
 use serde::{Deserialize, Serialize};
 
 use crate::storage_alarms::BytesByVhost;
@@ -25,6 +27,24 @@ pub type Marks = BTreeMap<QueueId, FlowReason>;
 pub(crate) struct ResourceReport {
     pub(crate) alarms: Alarms,
     pub(crate) marks: Marks,
+    /// Sent as a further byte, only while it is set and from cluster version 2 on.
+    #[serde(skip)]
+    pub(crate) is_disk_stalled: bool,
+}
+
+impl ResourceReport {
+    fn encode(&self, version: u8) -> Bytes {
+        if self.is_disk_stalled && version >= V2 {
+            model::codec::encode(&(self, true))
+        } else {
+            model::codec::encode(self)
+        }
+    }
+
+    fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
+        let report: Self = model::codec::take(&mut bytes)?;
+        Ok(Self { is_disk_stalled: !bytes.is_empty() && model::codec::decode(&bytes)?, ..report })
+    }
 }
 
 /// The state of the memory and disk alarms.
@@ -76,7 +96,8 @@ impl Cluster {
     pub(super) fn send_alarms(&self, to: NodeId) {
         // Read and send under one lock so that the last message carries the latest state.
         let _guard = self.alarm_send_lock.lock();
-        let report = model::codec::encode(&self.alarms.holds().local);
+        let version = self.version();
+        let report = self.alarms.holds().local.encode(version);
         // A disconnected peer receives the state when it reconnects.
         self.transport.send_in_flow(to, channel::ALARMS, 0, report);
     }
@@ -100,8 +121,8 @@ impl Cluster {
         }
     }
 
-    pub(super) fn on_alarms(&self, from: NodeId, message: &[u8]) {
-        let Ok(report) = model::codec::decode(message) else {
+    pub(super) fn on_alarms(&self, from: NodeId, message: Bytes) {
+        let Ok(report) = ResourceReport::decode(message) else {
             return tracing::warn!(
                 node = %self.peer_name(from),
                 "failed to decode alarm message from peer"
@@ -122,10 +143,17 @@ mod tests {
         let samples = [true, false].map(|memory| ResourceReport {
             alarms: Alarms { memory, disk: !memory, journal_full: false },
             marks: memory.then_some((QueueId(7), FlowReason::DiskShortage)).into_iter().collect(),
+            is_disk_stalled: false,
         });
-        golden::assert_values("alarms", &samples, model::codec::encode, |bytes| {
-            model::codec::decode(&bytes).unwrap()
-        });
+        let decode = |bytes| ResourceReport::decode(bytes).unwrap();
+        golden::assert_values("alarms", &samples, |it| it.encode(V2), decode);
+    }
+
+    #[test]
+    fn a_stalled_disk_is_reported_only_once_the_upgrade_is_finalised() {
+        let stalled = ResourceReport { is_disk_stalled: true, ..Default::default() };
+        assert_eq!(stalled.encode(1), ResourceReport::default().encode(1));
+        assert_eq!(ResourceReport::decode(stalled.encode(V2)), Ok(stalled));
     }
 
     #[test]

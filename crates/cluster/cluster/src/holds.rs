@@ -42,6 +42,12 @@ impl Holds {
         self.full_vhosts.contains(vhost?).then_some(FlowReason::StorageLimit)
     }
 
+    /// Whether the disk of `node` is full or stalled. `local` is this node.
+    pub fn has_failing_disk(&self, local: NodeId, node: NodeId) -> bool {
+        let report = if node == local { Some(&self.local) } else { self.peers.get(&node) };
+        report.is_some_and(|report| report.alarms.disk || report.is_disk_stalled)
+    }
+
     pub(crate) fn may_hold_queues(&self) -> bool {
         !self.stalled.is_empty() || self.reports().any(|it| *it != ResourceReport::default())
     }
@@ -145,7 +151,7 @@ mod tests {
         let report = |letter| {
             let mark = (letter == 'q').then_some((QueueId(7), FlowReason::DiskShortage));
             let alarms = Alarms { memory: letter == 'm', disk: letter == 'd', journal_full: false };
-            ResourceReport { alarms, marks: mark.into_iter().collect() }
+            ResourceReport { alarms, marks: mark.into_iter().collect(), is_disk_stalled: false }
         };
         let connected = NODES.into_iter().zip(nodes.chars()).filter(|(_, letter)| *letter != 'x');
         let mut peers: BTreeMap<_, _> = connected.map(|(node, it)| (node, report(it))).collect();

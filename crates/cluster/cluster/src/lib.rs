@@ -640,7 +640,7 @@ impl Handler for PeerDispatcher {
                 messages.drain(..).for_each(|message| cluster.on_storage(from, message));
             }
             channel::ALARMS => {
-                messages.drain(..).for_each(|message| cluster.on_alarms(from, &message));
+                messages.drain(..).for_each(|message| cluster.on_alarms(from, message));
             }
             _ => {
                 if let Some(handler) = cluster.handler(from, channel) {

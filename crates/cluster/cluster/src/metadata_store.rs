@@ -29,6 +29,7 @@ use metadata::objects::client_claim::ClientClaim;
 use metadata::objects::queue::{Queue, QueueKind};
 use metadata::outcome::Outcome;
 use metadata::placement;
+use metadata::placement::Condition;
 use metadata::refusal::Refusal;
 use metadata::state::State;
 use metadata::store::{KvStore, StoreError, WriteOp};
@@ -49,6 +50,7 @@ use crate::observer::MetadataObserver;
 use crate::proposal::Proposal;
 use crate::proposer::{CommandResult, Proposer};
 use crate::read_lease::{ReadLease, changes_access};
+use crate::resource_alarms::ResourceAlarms;
 use crate::stored_metadata::{AppliedMetadata, StoreWriter, VERSION};
 
 /// Beyond this many unsaved records, the key-value store is rewritten instead of updated.
@@ -79,6 +81,8 @@ pub struct LocalNode {
     pub local: NodeBoot,
     /// Number of members for a quorum queue or stream that does not specify an initial size.
     pub default_group_size: u64,
+    /// `classic_queue.group_size`, which a reload can change.
+    pub classic_group_size: AtomicU64,
     /// Leader locator of a queue that does not specify one.
     pub default_locator: placement::Locator,
     /// Default queue type of a new virtual host that does not specify one.
@@ -90,6 +94,7 @@ pub struct LocalNode {
     /// Memory limit for declared objects, in bytes; see [`State::check_limits`].
     pub capacity: AtomicUsize,
     pub allowance: Arc<DeclarationAllowance>,
+    pub alarms: Arc<ResourceAlarms>,
     pub proposer: Arc<Proposer>,
 }
 
@@ -415,31 +420,22 @@ impl MetadataStore {
     }
 
     fn place_queue(&self, state: &State, declare: &mut DeclareQueue) {
-        let local_id = self.local_id();
-        let is_reachable = |node| node == local_id || self.local_node.proposer.is_connected(node);
-        let kind = state.resolve_queue_kind(declare);
+        let (node, local_id) = (&self.local_node, self.local_id());
         let defaults = placement::Defaults {
-            group_size: self.local_node.default_group_size,
-            locator: self.local_node.default_locator,
+            group_size: node.default_group_size,
+            classic_group_size: node.classic_group_size.load(Ordering::Relaxed),
+            locator: node.default_locator,
         };
-        if kind.capabilities().raft_group {
-            declare.members = placement::choose_members(
-                state,
-                local_id,
-                &declare.vhost,
-                &declare.name,
-                &state.resolve_queue_arguments(declare),
-                defaults,
-                is_reachable,
-            );
-            declare.offline_members = placement::late_members(&declare.members, is_reachable);
-        }
-        declare.home = match kind {
-            QueueKind::Classic => {
-                placement::choose_home(state, local_id, declare, defaults, is_reachable)
+        let condition = |id: NodeId| {
+            if id != local_id && !node.proposer.is_connected(id) {
+                Condition::Down
+            } else if node.alarms.holds().has_failing_disk(local_id, id) {
+                Condition::Impaired
+            } else {
+                Condition::Healthy
             }
-            QueueKind::Quorum | QueueKind::Stream => local_id,
         };
+        placement::place(state, local_id, declare, defaults, condition);
     }
 
     /// Applies committed Raft entries, and also returns whether other nodes wait for that. Malformed

@@ -28,6 +28,7 @@ pub struct ResourceAlarms {
 struct AlarmSources {
     sampled: Alarms,
     journal_full: bool,
+    is_disk_stalled: bool,
     /// Number of named journals that are active on this node and full.
     full_named_journals: usize,
     marks: Marks,
@@ -160,6 +161,11 @@ impl ResourceAlarms {
         self.update(|sources| sources.journal_full = full);
     }
 
+    /// Records whether the node's disk hangs.
+    pub fn set_disk_stalled(&self, is_stalled: bool) {
+        self.update(|sources| sources.is_disk_stalled = is_stalled);
+    }
+
     /// Counts a named journal becoming full or regaining space. Call once per transition.
     pub fn on_named_journal_full(&self, full: bool) {
         self.update(|sources| {
@@ -173,7 +179,11 @@ impl ResourceAlarms {
         let had_disk_alarm = sources.combined().disk;
         update(&mut sources);
         sources.disk_recoveries += u64::from(had_disk_alarm && !sources.combined().disk);
-        let local = ResourceReport { alarms: sources.local(), marks: sources.marks.clone() };
+        let local = ResourceReport {
+            alarms: sources.local(),
+            marks: sources.marks.clone(),
+            is_disk_stalled: sources.is_disk_stalled,
+        };
         let (full_vhosts, paused_vhosts) = sources.storage.update();
         self.holds.send_if_modified(|holds| {
             let (peers, stalled) = (sources.remote.clone(), std::mem::take(&mut holds.stalled));
@@ -234,14 +244,14 @@ mod tests {
         let alarms = ResourceAlarms::new();
         let (local, holds) = (alarms.subscribe_local(), alarms.subscribe());
         let (peer, memory) = (NodeId(2), Alarms { memory: true, ..Alarms::default() });
-        alarms.set_remote(peer, Some(ResourceReport { alarms: memory, marks: Marks::new() }));
+        alarms.set_remote(peer, Some(ResourceReport { alarms: memory, ..Default::default() }));
         assert!(alarms.has_alarm() && holds.has_changed().unwrap());
         assert_eq!(
             (alarms.local_alarms(), alarms.remote_alarms(peer)),
             (Alarms::default(), memory)
         );
         let marks = Marks::from([(QueueId(7), FlowReason::DiskShortage)]);
-        alarms.set_remote(peer, Some(ResourceReport { alarms: Alarms::default(), marks }));
+        alarms.set_remote(peer, Some(ResourceReport { marks, ..Default::default() }));
         assert!(alarms.may_hold_queues() && !alarms.has_alarm());
         alarms.set_remote(peer, None);
         assert!(!alarms.may_hold_queues());

@@ -232,6 +232,8 @@ pub enum Command {
     },
     /// Records that these members have received their group's log. Removed members are skipped.
     MembersStarted(Vec<MemberRef>),
+    /// Sets the node to which the leader of each queue returns. Other queues are skipped.
+    SetHomes(Vec<(QueueId, NodeId)>),
     /// Records that a member has lost its data and must be replaced on the same node. A no-op for
     /// an unknown member.
     MemberLost(MemberRef),

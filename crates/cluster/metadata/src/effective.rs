@@ -22,7 +22,7 @@ use crate::objects::policy::Policy;
 use crate::objects::queue::{Queue, QueueKind};
 use crate::pattern::Matcher;
 use crate::state::{CompiledPolicy, QueuePolicies, State, VhostState};
-use crate::{arguments, deduplication, interval, safeguards, scheduling};
+use crate::{arguments, copies, deduplication, interval, safeguards, scheduling};
 
 /// The effective settings of a queue.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -175,7 +175,7 @@ impl State {
 
 impl VhostState {
     /// Returns the policy and the operator policy of a queue. Matches no pattern.
-    fn policies_of(&self, queue: &Queue) -> [Option<&Policy>; 2] {
+    pub(crate) fn policies_of(&self, queue: &Queue) -> [Option<&Policy>; 2] {
         let policies = self.queue_policies.get(&queue.name);
         [0, 1].map(|index| Some(&policies?[index].as_ref()?.policy))
     }
@@ -255,6 +255,9 @@ fn policy_max_age(definition: &Map<String, Value>) -> Option<Millis> {
 
 fn merge_operator_policy(definition: &mut Map<String, Value>, operator: &Map<String, Value>) {
     let rate = scheduling::lowest_rate([definition, operator]);
+    if operator.contains_key(copies::MODE_KEY) {
+        definition.remove(copies::PARAMS_KEY);
+    }
     for (key, value) in operator {
         if key == MAX_AGE_KEY
             && policy_max_age(definition).is_some_and(|age| Some(age) < policy_max_age(operator))

@@ -3,6 +3,7 @@
 //! The node that proposes a command checks the version. That suffices, because it never decreases.
 
 use crate::command::Command;
+use crate::copies;
 use crate::refusal::{Refusal, Result};
 use crate::state::State;
 
@@ -18,6 +19,19 @@ pub(crate) struct Feature {
 
 /// The features above the initial version, newest first.
 const FEATURES: &[Feature] = &[
+    Feature {
+        name: "ha-mode policies",
+        version: model::version::V2,
+        is_used_by: |command| {
+            matches!(command, Command::PutPolicy(it) | Command::PutOperatorPolicy(it)
+                if copies::has_mirroring_keys(&it.definition))
+        },
+    },
+    Feature {
+        name: "home nodes of replicated queues",
+        version: model::version::V2,
+        is_used_by: |command| matches!(command, Command::SetHomes(_)),
+    },
     Feature {
         name: "dead letter policies of policymakers",
         version: model::version::V2,

@@ -36,6 +36,7 @@ pub mod state_machine;
 pub mod routes;
 
 pub mod boot;
+pub mod copies;
 pub mod declarations;
 pub mod leases;
 pub mod placement;

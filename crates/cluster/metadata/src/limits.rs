@@ -79,6 +79,7 @@ impl Command {
         let is_bulk = matches!(
             self,
             Self::MembersStarted(_)
+                | Self::SetHomes(_)
                 | Self::Atomic(_)
                 | Self::ChangeJournal(JournalChange::Adopt { .. })
         );

@@ -43,72 +43,114 @@ impl Locator {
 pub struct Defaults {
     /// The number of members of a quorum queue or stream.
     pub group_size: u64,
+    /// The number of copies of a durable classic queue.
+    pub classic_group_size: u64,
     pub locator: Locator,
 }
 
-/// Returns the home node of a new classic queue.
+/// What the declaring node knows about a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Condition {
+    Healthy,
+    /// The node runs, but its disk is full or stalled.
+    Impaired,
+    Down,
+}
+
+impl Condition {
+    /// The lower, the better the node suits a new queue.
+    fn rank(self) -> u8 {
+        match self {
+            Self::Healthy => 0,
+            Self::Impaired => 1,
+            Self::Down => 2,
+        }
+    }
+}
+
+/// Chooses the home node and the members of a new queue.
+pub fn place(
+    state: &State,
+    declaring_node: NodeId,
+    declare: &mut DeclareQueue,
+    defaults: Defaults,
+    condition: impl Fn(NodeId) -> Condition,
+) {
+    let DeclareQueue { vhost, name, .. } = &*declare;
+    let arguments = state.resolve_queue_arguments(declare);
+    let kind = requested_kind(&arguments);
+    let size = match kind {
+        QueueKind::Classic => {
+            Some(state.initial_copies(declare, defaults.classic_group_size)).filter(|it| *it > 1)
+        }
+        QueueKind::Quorum | QueueKind::Stream => {
+            Some(declared_size(state, vhost, name, &arguments, defaults.group_size))
+        }
+    };
+    let locator = locator(state, kind, vhost, name, &arguments, defaults);
+    let first = Some(declaring_node).filter(|_| locator == Locator::ClientLocal);
+    let (home, members) = match size {
+        Some(_) if state.storing_node_count() == 0 => (declaring_node, vec![declaring_node]),
+        Some(size) => (declaring_node, choose_members(state, first, declare, size, &condition)),
+        None => (choose_home(state, declaring_node, declare, locator, &condition), Vec::new()),
+    };
+    declare.offline_members = late_members(&members, |node| condition(node) != Condition::Down);
+    (declare.home, declare.members) = (home, members);
+}
+
+/// Returns the home node of a new queue with one copy.
 ///
-/// A non-exclusive queue that has the `balanced` locator or is declared on a witness or drained
-/// node goes to the running node with the fewest classic queues, or to one chosen by hash if the
-/// cluster has more than `MAX_COUNTED_QUEUES` queues. Any other goes to the declaring node.
-pub fn choose_home(
+/// A non-exclusive queue that has the `balanced` locator, or is declared on a witness, a drained node
+/// or a failing disk, goes to the healthy node with the fewest such queues, or to one chosen by hash
+/// if the cluster has more than `MAX_COUNTED_QUEUES` queues. Any other goes to the declaring node.
+fn choose_home(
     state: &State,
     declaring_node: NodeId,
     declare: &DeclareQueue,
-    defaults: Defaults,
-    is_up: impl Fn(NodeId) -> bool,
+    locator: Locator,
+    condition: impl Fn(NodeId) -> Condition,
 ) -> NodeId {
-    let DeclareQueue { vhost, name, arguments, exclusive_owner, .. } = declare;
-    let locator = locator(state, QueueKind::Classic, vhost, name, arguments, defaults);
+    let DeclareQueue { vhost, name, exclusive_owner, .. } = declare;
+    let is_preferred =
+        |node: &Node| node.accepts_new_queues() && condition(node.id) == Condition::Healthy;
     let can_host = state.node(declaring_node).is_none_or(|node| node.can_host_queues());
-    let accepts = state.node(declaring_node).is_none_or(|node| node.accepts_new_queues());
+    let accepts = state.node(declaring_node).is_none_or(|node| is_preferred(node));
     if exclusive_owner.is_some() || (locator == Locator::ClientLocal && accepts) {
         return declaring_node;
     }
     let load = |node: NodeId| {
-        let classic = state.all_queues().filter(|queue| queue.kind.capabilities().home_node);
+        let classic = state.all_queues().filter(|queue| !queue.has_raft_group());
         (state.queues_by_id.len() <= MAX_COUNTED_QUEUES)
             .then(|| classic.filter(|queue| queue.home == node).count())
     };
-    let is_preferred = |node: &Node| node.accepts_new_queues() && is_up(node.id);
     state
         .nodes()
         .filter(|node| if can_host { is_preferred(node) } else { node.can_host_queues() })
         .min_by_key(|node| {
-            (!is_up(node.id), node.maintenance, load(node.id), placement_hash(vhost, name, node.id))
+            let hash = placement_hash(vhost, name, node.id);
+            (condition(node.id).rank(), node.maintenance, load(node.id), hash)
         })
         .map_or(declaring_node, |node| node.id)
 }
 
-/// Returns the member nodes of a new quorum queue or stream, initial leader first.
+/// Returns up to `size` member nodes of a new Raft group, initial leader first.
 ///
-/// The declaring node comes first, unless the leader locator is `balanced` or the node does not
-/// accept new queues. The other nodes are chosen by preferring online nodes, then those that are
-/// not drained, then the least used zone, then a per-queue hash order. Outages and drains are
-/// temporary, so they never reduce the number of members, which is at most the [`declared_size`].
-/// For a stream, `table` must include `x-queue-type`.
-pub fn choose_members(
+/// Nodes are chosen as [`spread_across_zones`] does, starting with `first` and continuing in a
+/// per-queue hash order. Outages and drains are temporary, so they never reduce the number of members.
+fn choose_members(
     state: &State,
-    declaring_node: NodeId,
-    vhost: &str,
-    queue: &str,
-    table: &FieldTable,
-    defaults: Defaults,
-    is_up: impl Fn(NodeId) -> bool,
+    first: Option<NodeId>,
+    declare: &DeclareQueue,
+    size: u64,
+    condition: impl Fn(NodeId) -> Condition,
 ) -> Vec<NodeId> {
     let mut nodes: Vec<&Node> =
         state.nodes().filter(|node| node.can_host_queues()).map(AsRef::as_ref).collect();
-    if nodes.is_empty() {
-        return vec![declaring_node];
-    }
-    let locator = locator(state, group_kind(table), vhost, queue, table, defaults);
     nodes.sort_by_key(|node| {
-        let is_preferred = locator == Locator::ClientLocal && node.id == declaring_node;
-        (!is_preferred, placement_hash(vhost, queue, node.id))
+        (Some(node.id) != first, placement_hash(&declare.vhost, &declare.name, node.id))
     });
-    let size = declared_size(state, vhost, queue, table, defaults.group_size);
     let size = round_size(size.min(nodes.len() as u64));
-    spread_across_zones(nodes, usize::try_from(size).unwrap_or(usize::MAX), is_up)
+    spread_across_zones(nodes, usize::try_from(size).unwrap_or(usize::MAX), condition)
 }
 
 /// Rounds an even size down, because its last member tolerates no further failure. The second
@@ -119,15 +161,10 @@ fn round_size(size: u64) -> u64 {
 
 /// Returns the `members` that join the group later, because waiting for their nodes would leave it
 /// without a majority. If all are offline, they bootstrap the group when they return.
-pub fn late_members(members: &[NodeId], is_up: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
+pub(crate) fn late_members(members: &[NodeId], is_up: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
     let offline: Vec<NodeId> = members.iter().copied().filter(|node| !is_up(*node)).collect();
     let lacks_majority = offline.len() * 2 >= members.len();
     if lacks_majority && offline.len() < members.len() { offline } else { Vec::new() }
-}
-
-/// The type of a replicated queue.
-fn group_kind(table: &FieldTable) -> QueueKind {
-    if requested_kind(table) == QueueKind::Stream { QueueKind::Stream } else { QueueKind::Quorum }
 }
 
 /// Returns the group size that a queue requests, or else `default`. Unless it is 2, it is rounded
@@ -140,7 +177,7 @@ pub fn declared_size(
     table: &FieldTable,
     default: u64,
 ) -> u64 {
-    let requested = if group_kind(table) == QueueKind::Stream {
+    let requested = if requested_kind(table) == QueueKind::Stream {
         let vhost = state.vhosts.get(vhost);
         let policy = vhost.and_then(|vhost| vhost.policy_for_new_queue(QueueKind::Stream, queue));
         let size =
@@ -171,19 +208,19 @@ fn locator(
         .map_or(defaults.locator, |name| Locator::parse(&name).unwrap_or(Locator::ClientLocal))
 }
 
-/// Picks `size` nodes, preferring online nodes, then those that are not drained, then the least used
+/// Picks `size` nodes, preferring healthy nodes, then those that are not drained, then the least used
 /// zone, then the given order. All nodes without a zone count as one zone.
 fn spread_across_zones(
     mut nodes: Vec<&Node>,
     size: usize,
-    is_up: impl Fn(NodeId) -> bool,
+    condition: impl Fn(NodeId) -> Condition,
 ) -> Vec<NodeId> {
     let mut chosen: Vec<&Node> = Vec::new();
     while chosen.len() < size && !nodes.is_empty() {
         let zone_count =
             |node: &Node| chosen.iter().filter(|other| other.zone == node.zone).count();
         // `min_by_key` returns the first minimum, which preserves the given order.
-        let rank = |node: &Node| (!is_up(node.id), node.maintenance, zone_count(node));
+        let rank = |node: &Node| (condition(node.id).rank(), node.maintenance, zone_count(node));
         let index =
             (0..nodes.len()).min_by_key(|index| rank(nodes[*index])).expect("nodes is not empty");
         chosen.push(nodes.remove(index));
@@ -207,7 +244,8 @@ mod tests {
     use crate::objects::node::NodeRole;
     use crate::objects::vhost::Vhost;
 
-    const DEFAULTS: Defaults = Defaults { group_size: 3, locator: Locator::ClientLocal };
+    const DEFAULTS: Defaults =
+        Defaults { group_size: 3, classic_group_size: 1, locator: Locator::ClientLocal };
 
     fn cluster(queue_hosts: u64, witnesses: u64) -> State {
         let mut state = State::new();
@@ -230,17 +268,58 @@ mod tests {
         state
     }
 
+    fn placed(
+        state: &State,
+        node: NodeId,
+        mut declare: DeclareQueue,
+        defaults: Defaults,
+        is_up: impl Fn(NodeId) -> bool,
+    ) -> DeclareQueue {
+        let condition = |node| if is_up(node) { Condition::Healthy } else { Condition::Down };
+        super::place(state, node, &mut declare, defaults, condition);
+        declare
+    }
+
+    fn quorum(name: &str, arguments: &FieldTable) -> DeclareQueue {
+        let mut declare = crate::fixture::queue(name);
+        declare.arguments = arguments.clone();
+        declare.arguments.insert("x-queue-type".into(), text("quorum"));
+        declare
+    }
+
     fn place(state: &State, queue: &str, arguments: &FieldTable) -> Vec<u64> {
-        let members = choose_members(state, NodeId(2), "/", queue, arguments, DEFAULTS, |_| true);
-        members.into_iter().map(|node| node.0).collect()
+        let declare = placed(state, NodeId(2), quorum(queue, arguments), DEFAULTS, |_| true);
+        declare.members.into_iter().map(|node| node.0).collect()
+    }
+
+    #[test]
+    fn new_queues_avoid_a_failing_disk_while_a_healthy_one_exists() {
+        let (state, local) = (cluster(4, 0), NodeId(2));
+        let place = |mut declare, failing: &[u64]| {
+            let condition = |node: NodeId| {
+                if failing.contains(&node.0) { Condition::Impaired } else { Condition::Healthy }
+            };
+            super::place(&state, local, &mut declare, DEFAULTS, condition);
+            declare
+        };
+        for name in ["a", "b", "c", "d", "e", "f"] {
+            let (classic, group) =
+                (crate::fixture::queue(name), quorum(name, &FieldTable::default()));
+            assert_eq!(place(classic.clone(), &[1, 2, 4]).home, NodeId(3));
+            assert_eq!(place(classic, &[1, 2, 3, 4]).home, local);
+            assert!(!place(group.clone(), &[2]).members.contains(&local));
+            let group = place(group, &[1, 2, 4]);
+            assert_eq!((group.members[0], group.members.len()), (NodeId(3), 3));
+            assert_eq!(group.offline_members, []);
+        }
     }
 
     #[test]
     fn a_witness_is_the_home_only_of_exclusive_queues() {
         let (state, witness) = (cluster(2, 1), NodeId(3));
         let mut declare = crate::fixture::queue("q");
-        let home = |declare: &_, up: &[u64]| {
-            choose_home(&state, witness, declare, DEFAULTS, |node| up.contains(&node.0))
+        let home = |declare: &DeclareQueue, up: &[u64]| {
+            placed(&state, witness, declare.clone(), DEFAULTS, |node| up.contains(&node.0)).home
         };
         assert_eq!([home(&declare, &[1, 3]), home(&declare, &[2, 3])], [NodeId(1), NodeId(2)]);
         assert_ne!(home(&declare, &[3]), witness);
@@ -272,7 +351,7 @@ mod tests {
         let is_up = |node: NodeId| node.0 != 4 && node.0 != 5;
         let place = |state: &State| {
             let members =
-                choose_members(state, NodeId(2), "/", "q", &no_arguments, DEFAULTS, is_up);
+                placed(state, NodeId(2), quorum("q", &no_arguments), DEFAULTS, is_up).members;
             members.into_iter().map(|node| node.0).collect::<Vec<u64>>()
         };
         let mut found = place(&state);

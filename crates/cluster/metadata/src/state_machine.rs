@@ -139,6 +139,7 @@ impl State {
                 self.add_member(queue, NodeId(to), Some(NodeId(from)), out)?;
             }
             Command::MembersStarted(members) => self.mark_members_started(&members, out),
+            Command::SetHomes(homes) => self.set_homes(&homes, out),
             Command::MemberLost(member) => self.mark_member_lost(member, out),
             Command::ForceShrink(member) => self.force_shrink(member, out)?,
             Command::RemoveMember(member) => self.remove_member(member, out),

@@ -23,40 +23,46 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time allowed for a majority to confirm this node's leadership.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A single-node change to the membership of a group.
+/// A change to the membership of a group, which takes effect as a whole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MembershipChange {
     /// Adds a non-voting member.
     AddLearner(NodeId),
     /// Promotes a learner to voter. Wait until the learner has caught up ([`Host::status`]).
     Promote(NodeId),
+    /// Promotes two learners, so that one voter becomes three without ever depending on two.
+    PromoteBoth(NodeId, NodeId),
+    /// Promotes the learner `new` and removes the voter `old`, so that the size stays odd.
+    Swap { old: NodeId, new: NodeId },
     /// Turns a voter into a learner.
     Demote(NodeId),
     /// Removes a voter or learner.
     Remove(NodeId),
 }
 
-/// Returns the joint membership and the final one of a change to the vote of `node`.
+/// Returns the joint membership and the final one of a change to the voters.
 ///
 /// openraft would skip the joint one. The vote guard, the read lease and the removal of replicas all
 /// rely on a change being committed by a majority of the old voters too.
 fn voter_change(
     current: &Membership,
     change: MembershipChange,
-    node: NodeId,
 ) -> Result<[Membership; 2], GroupError> {
+    let (promoted, demoted, removed) = match change {
+        MembershipChange::AddLearner(_) => (vec![], None, None),
+        MembershipChange::Promote(node) => (vec![node], None, None),
+        MembershipChange::PromoteBoth(first, second) => (vec![first, second], None, None),
+        MembershipChange::Swap { old, new } => (vec![new], None, Some(old)),
+        MembershipChange::Demote(node) => (vec![], Some(node), None),
+        MembershipChange::Remove(node) => (vec![], None, Some(node)),
+    };
     let old = current.get_joint_config().last().cloned().unwrap_or_default();
     let mut new = old.clone();
-    if change == MembershipChange::Promote(node) {
-        new.insert(node.0);
-    } else {
-        new.remove(&node.0);
-    }
+    new.extend(promoted.iter().map(|node| node.0));
+    new.retain(|id| Some(NodeId(*id)) != demoted.or(removed));
     let mut nodes: BTreeSet<u64> = current.nodes().map(|(id, ())| *id).collect();
     let joint = Membership::new(vec![old, new.clone()], nodes.clone());
-    if change == MembershipChange::Remove(node) {
-        nodes.remove(&node.0);
-    }
+    nodes.retain(|id| Some(NodeId(*id)) != removed);
     let target = Membership::new(vec![new], nodes);
     Ok([joint.map_err(GroupError::refused)?, target.map_err(GroupError::refused)?])
 }
@@ -120,12 +126,10 @@ impl Host {
                 let _in_progress = group.changes.read().await;
                 raft.change_membership(ChangeMembers::RemoveNodes([node.0].into()), false).await
             }
-            MembershipChange::Promote(node)
-            | MembershipChange::Demote(node)
-            | MembershipChange::Remove(node) => {
+            _ => {
                 let _in_progress = group.changes.read().await;
                 let current = Arc::clone(&raft.metrics().borrow_watched().membership_config);
-                let [joint, target] = voter_change(current.membership(), change, node)?;
+                let [joint, target] = voter_change(current.membership(), change)?;
                 let append = |membership, last_membership_log_id| {
                     let unchanged = Precondition::LastMembershipLogId { last_membership_log_id };
                     raft.append_membership(membership, Payload::Blank, [unchanged])

@@ -213,7 +213,7 @@ impl OutgoingTransfer<'_> {
 pub(crate) struct IncomingTransfer {
     from: NodeId,
     session: u64,
-    next_seq: u64,
+    pub(crate) next_seq: u64,
     state: BytesMut,
     bodies: Vec<(u64, Seq)>,
     /// LSN of the most recently stored bodies.

@@ -36,6 +36,8 @@ pub struct GroupStatus {
     /// Approximate size of the data that a new member needs: the snapshot, live bodies and the log.
     /// Bodies still in the log are counted twice.
     pub catch_up_bytes: u64,
+    /// Grows while a snapshot is being received, and is 0 otherwise.
+    pub received_chunks: u64,
     /// See [`StateMachine::snapshot_cost`].
     pub snapshot_cost: u64,
     /// The latest membership, sorted by node ID.
@@ -121,6 +123,7 @@ impl HostShared {
     fn status(&self, group: &Group) -> GroupStatus {
         let role = group.state_machine.role();
         let view = group.view();
+        let received_chunks = group.incoming_snapshot.lock().as_ref().map_or(0, |it| it.next_seq);
         let (log, body_bytes) = (group.log.stats(), group.state_machine.body_bytes());
         GroupStatus {
             role,
@@ -135,6 +138,7 @@ impl HostShared {
             log_bytes: log.bytes,
             body_bytes,
             catch_up_bytes: log.snapshot_bytes + body_bytes + log.bytes,
+            received_chunks,
             snapshot_cost: group.state_machine.call(StateMachine::snapshot_cost),
             members: view.members,
             is_changing: view.is_changing,

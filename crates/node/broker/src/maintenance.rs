@@ -33,6 +33,7 @@ pub(crate) async fn leave_stalled_disk(node: Arc<Node>) {
     loop {
         tokio::time::sleep(STALL_CHECK_INTERVAL).await;
         let (state, is_stalled) = (node.router.state(), node.journal.is_stalled());
+        node.resource_alarms.set_disk_stalled(is_stalled);
         // Without a majority that has space, the members would only pass the leadership around.
         let full = node.resource_alarms.full_journals(node.cluster.local.node);
         let has_space = |id: &NodeId| !full.contains(id) && node.cluster.boot_of(*id).is_some();

@@ -9,6 +9,7 @@
 //! To make a key reloadable, mark it in `config::keys` and pass its value on in `apply`.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use admin_api::view::config::{ConfigSetting, ReloadReport};
 use config::changes::Update;
@@ -121,6 +122,8 @@ fn apply(node: &Node, config: &Config) {
     }
     *node.limits.lock() = config.limits;
     *node.gateway.config.limits.lock() = subsystem_config::node_limits(config);
+    let local = &node.metadata_store.local_node;
+    local.classic_group_size.store(config.classic_queues.group_size, Ordering::Relaxed);
     node.reconciler.reload(subsystem_config::reconciliation(config));
     node.subsystems.pairs.reload(subsystem_config::journal(config));
 }

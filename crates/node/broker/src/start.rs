@@ -394,6 +394,8 @@ impl OpenedStorage {
             local_node: LocalNode {
                 local: self.local,
                 default_group_size: self.config.quorum_queues.initial_group_size,
+                classic_group_size: self.config.classic_queues.group_size.into(),
+                alarms: Arc::clone(&self.resource_alarms),
                 default_locator: self.config.queue_leader_locator,
                 default_queue_type: self.config.default_queue_type,
                 vhost_defaults: self.config.vhost_defaults.clone(),
@@ -564,6 +566,7 @@ fn restore_queues(
     tracing::info!(
         classic = queues.len(),
         classic_messages = messages,
+        replicated_classic = count(QueueKind::Classic),
         quorum = count(QueueKind::Quorum),
         streams = count(QueueKind::Stream),
         paired = state

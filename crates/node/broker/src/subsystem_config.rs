@@ -39,6 +39,7 @@ pub(crate) fn reconciliation(config: &Config) -> ReconciliationConfig {
         trigger_interval: keys.trigger_interval,
         target_group_size: keys.target_group_size,
         initial_group_size: config.quorum_queues.initial_group_size,
+        classic_group_size: config.classic_queues.group_size,
         max_lag: keys.max_lag,
         max_log_size: keys.max_log_size,
         concurrency: keys.concurrency,

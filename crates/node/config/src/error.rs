@@ -47,7 +47,7 @@ impl ConfigError {
     pub(crate) fn unknown_key(origin: Origin, name: &str) -> Self {
         let hint = match keys::suggest(name) {
             Some(suggestion) => format!("; did you mean {suggestion}?"),
-            None => "; config/leveret.toml lists all keys".to_owned(),
+            None => "; remove it, or look for its name in docs/config-reference.md".to_owned(),
         };
         Self::new(origin, format!("unknown key {name}{hint}"))
     }

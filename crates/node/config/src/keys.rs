@@ -234,6 +234,13 @@ settings! {
         ];
     }
 
+    classic_queues: ClassicQueues in "classic_queue." {
+        /// Number of copies of a durable classic queue, once that many nodes can store queues.
+        /// Must be odd. The policy key ha-mode overrides it. Exclusive queues and MQTT sessions
+        /// have one copy. Lowering it removes no copies.
+        group_size: u64 = 1, count(1, 255), reloadable;
+    }
+
     quorum_queues: QuorumQueues in "quorum_queue." {
         /// Number of members of a quorum queue declared without x-quorum-initial-group-size,
         /// and of a stream declared without x-initial-cluster-size.
@@ -257,17 +264,18 @@ settings! {
     }
 
     reconciliation: Reconciliation in "quorum_queue.continuous_membership_reconciliation." {
-        /// Enables membership reconciliation: the leader of each quorum queue adds members up to
+        /// Enables membership reconciliation: the leader of each replicated queue adds members up to
         /// the target group size and replaces members whose node was wiped. It makes one change
         /// at a time, and only while all other members are healthy.
-        enabled: bool = false, FLAG, reloadable;
+        enabled: bool = true, FLAG, reloadable;
         /// Whether reconciliation removes members on nodes that the cluster has forgotten. If
         /// false, such members are only reported.
-        auto_remove: bool = false, FLAG, reloadable;
+        auto_remove: bool = true, FLAG, reloadable;
         /// Time for which a node must be down before reconciliation replaces its members on other
-        /// nodes. Drained nodes are exempt. Choose more than a restart or an upgrade takes.
+        /// nodes. Drained nodes are exempt. Choose more than a restart or an upgrade takes. In a
+        /// cluster of even size, the node also loses its metadata vote until it returns.
         /// "none" keeps the members until the node returns or is forgotten.
-        replace_after: Option<Duration> = "none",
+        replace_after: Option<Duration> = "15m",
             duration_or_none(Milliseconds, Duration::from_secs(1), Duration::from_hours(365 * 24)), reloadable;
         /// Interval at which each node checks the quorum queues that it leads, with 10% jitter.
         /// This is a fallback: most changes trigger a check (see trigger_interval).
@@ -284,9 +292,9 @@ settings! {
         /// while no member is further behind.
         max_lag: u64 = 1000, count(1, 1_000_000_000), reloadable;
         /// Maximum amount of data (messages and Raft log) that reconciliation copies to a new
-        /// member. No members are added to larger quorum queues. Streams are exempt, because
+        /// member. No members are added to larger queues. Streams are exempt, because
         /// consuming does not shrink them. 0 disables the limit.
-        max_log_size: u64 = "10GiB", size(0, 1024 * TIB), reloadable;
+        max_log_size: u64 = 0, size(0, 1024 * TIB), reloadable;
         /// Maximum number of queues whose membership a node reconciles concurrently.
         concurrency: usize = 2, count(1, 1024), reloadable;
     }

@@ -31,8 +31,8 @@ pub mod value;
 use client_api::status::SaslMechanism;
 use error::{ConfigError, Origin};
 pub use keys::{
-    Definitions, Discovery, Disk, Journal, Limits, Log, Memory, Mqtt, Node, QuorumQueues,
-    Reconciliation, Stomp, WebMqtt, WebStomp,
+    ClassicQueues, Definitions, Discovery, Disk, Journal, Limits, Log, Memory, Mqtt, Node,
+    QuorumQueues, Reconciliation, Stomp, WebMqtt, WebStomp,
 };
 use keys::{KEYS, Key, Settings};
 use management::config::{ManagementConfig, is_valid_cors_origin, is_valid_path_prefix};
@@ -66,6 +66,7 @@ pub struct Config {
     pub listeners: Listeners,
     pub proxy: Proxy,
     pub cluster: Cluster,
+    pub classic_queues: ClassicQueues,
     pub quorum_queues: QuorumQueues,
     pub reconciliation: Reconciliation,
     /// Whether the members of quorum queues may be changed over HTTP.
@@ -332,6 +333,7 @@ impl EffectiveConfig {
         let Settings {
             node,
             paths,
+            classic_queues,
             quorum_queues,
             reconciliation,
             replica_operations,
@@ -391,6 +393,7 @@ impl EffectiveConfig {
             listeners,
             proxy,
             cluster,
+            classic_queues,
             quorum_queues,
             reconciliation,
             replica_operations: !replica_operations.disabled,
@@ -533,7 +536,14 @@ impl Settings {
     }
 
     fn check_reconciliation(&self, reject: Reject<'_>) {
-        let keys = &self.reconciliation;
+        let (keys, copies) = (&self.reconciliation, self.classic_queues.group_size);
+        if copies.is_multiple_of(2) {
+            let problem = format!(
+                "{copies} is even, and tolerates no more failures than {}; use an odd number",
+                copies - 1
+            );
+            reject("classic_queue.group_size", &problem);
+        }
         if keys.trigger_interval > keys.interval {
             let [value, limit] = [keys.trigger_interval, keys.interval].map(DisplayDuration);
             let problem = format!("{value} exceeds {RECONCILIATION}.interval ({limit})");

@@ -229,7 +229,7 @@ fn all_errors_are_reported_with_line_numbers() {
             "node.toml:6: limits.frame_size: 4095 is not a size from 4KiB to 16MiB",
             "node.toml:8: journal.write_delay: \"2\u{b5}s\" is not a duration from 0ms to 1s \
              (default unit: milliseconds)",
-            "node.toml:9: unknown key journal.quite_something_else; config/leveret.toml lists all keys",
+            "node.toml:9: unknown key journal.quite_something_else; remove it, or look for its name in docs/config-reference.md",
         ],
     );
 }
@@ -240,7 +240,10 @@ fn misspelt_variable_is_rejected() {
         ("LEVERET_LISTENERS__AMPQ", "unknown key listeners.ampq; did you mean listeners.amqp?"),
         ("LEVERET_LISTENERS_AMQP", "unknown key listeners_amqp; did you mean listeners.amqp?"),
         ("LEVERET_DATADIR", "unknown key datadir; did you mean data_dir?"),
-        ("LEVERET_SOME__THING", "unknown key some.thing; config/leveret.toml lists all keys"),
+        (
+            "LEVERET_SOME__THING",
+            "unknown key some.thing; remove it, or look for its name in docs/config-reference.md",
+        ),
     ] {
         let entries =
             sources::parse_environment([(variable.to_owned(), String::new())].into_iter());
@@ -392,7 +395,7 @@ fn reconciliation_settings_are_parsed_and_validated() {
     )
     .unwrap();
     let settings = config.reconciliation;
-    assert!(settings.enabled && !settings.auto_remove);
+    assert!(settings.enabled && settings.auto_remove);
     assert_eq!((settings.interval.as_millis(), settings.trigger_interval.as_millis()), (5000, 100));
     assert_eq!((settings.target_group_size, settings.concurrency), (5, 2));
     let printed = effective.to_string();

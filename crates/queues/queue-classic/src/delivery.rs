@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use amq_protocol_types::AMQPValue;
 use bytes::Bytes;
 use client_api::request::{self, Delivery, Event};
 use journal::error::ReadError;
@@ -17,7 +16,6 @@ use queue_shard::memory::PoolKind;
 use queue_shard::read_retry::{ReadAction, ReadFailures};
 use queue_shard::rpc::command::SeqRange;
 use queue_shard::rpc::response::Reply;
-use queue_shard::{cc_bcc, dead_letter};
 
 use super::outgoing::{NextDelivery, PendingDelivery, Recipient};
 use super::{ClassicQueue, IncomingMessage};
@@ -60,7 +58,12 @@ impl ClassicQueue {
 
     fn send(&mut self, cx: &mut ShardContext, pending: PendingDelivery, message: Message) {
         let PendingDelivery { seq, redelivered, delivery_count, recipient, .. } = pending;
-        let message = self.prepare_for_delivery(message, delivery_count);
+        let message = queue_shard::delivery::prepare(
+            message,
+            self.state_machine.settings(),
+            0,
+            delivery_count,
+        );
         match recipient {
             Recipient::Consumer(id) => {
                 let Some(Consumer { outbox, view, .. }) = self.holders.consumer(id) else {
@@ -87,17 +90,6 @@ impl ClassicQueue {
                 }
             }
         }
-    }
-
-    /// Strips `BCC`. Adds `x-delivery-count` if the queue has a delivery limit and the message has
-    /// had a failed delivery.
-    fn prepare_for_delivery(&self, message: Message, delivery_count: u32) -> Message {
-        let message = cc_bcc::strip_bcc(message);
-        if delivery_count == 0 || self.state_machine.settings().delivery_limit.is_none() {
-            return message;
-        }
-        let count = AMQPValue::LongLongInt(i64::from(delivery_count));
-        dead_letter::with_header(&message, "x-delivery-count", count)
     }
 
     /// Sends pending deliveries in order, up to the first whose body is not in memory.

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use client_api::request::{ChannelId, Error, Event, Outcome};
 use model::id::{ConnectionId, ConsumerId, Seq};
-use model::time::Millis;
 use queue_core::command::{Command as CoreCommand, Detach, Reply as CoreReply};
 use queue_core::queue::browse::HolderId;
+use queue_core::settings::Semantics;
 use queue_shard::command::{ConsumeRequest, ConsumeResult, MoveCommand, MoveStep, Settlement};
 use queue_shard::context::{ReaperRequest, ShardContext};
 use queue_shard::credit::BaseCredit;
@@ -22,10 +22,6 @@ use queue_shard::view::ConsumerView;
 use super::ClassicQueue;
 use crate::outgoing::PendingDelivery;
 use crate::paging::Request;
-
-/// Overrides the consumer timeout for a tracked `no_ack` consumer, whose client may read as slowly
-/// as that of an untracked one.
-const NO_ACK_TIMEOUT: Millis = Millis(365 * 24 * 3_600_000);
 
 /// A consumer of this queue.
 #[derive(Debug)]
@@ -144,10 +140,7 @@ impl ClassicQueue {
             return connection.sink.post_one(Event::CloseChannel { channel, error });
         }
         let is_untracked = spec.acks == AckMode::Untracked;
-        let mut subscription = spec.to_subscription(is_untracked, cx.consumer_window);
-        if spec.acks == AckMode::Node {
-            subscription.timeout = Some(NO_ACK_TIMEOUT);
-        }
+        let subscription = spec.to_subscription(Semantics::Classic, cx.consumer_window);
         let reply =
             self.state_machine.apply(cx.now, CoreCommand::Consume(subscription), &mut cx.effects);
         if reply == CoreReply::ExclusiveUse {

@@ -1,4 +1,5 @@
-//! Classic queues, which are stored in one journal: that of their home node, or a journal pair.
+//! The classic queues that are stored in one journal: that of their home node, or a journal pair.
+//! `queue-quorum` runs those that have a Raft group.
 //!
 //! The shard that hosts a queue runs it in [`local_queues::ClassicQueues`], which also serves the
 //! commands of other nodes. Connections elsewhere use it through a [`remote_queue::RemoteQueue`].
@@ -58,6 +59,8 @@ use crate::stats::Statistics;
 
 /// Cache limit for a deleted queue that is still forwarding dead letters.
 const DELETED_CACHE_BYTES: u64 = 2 << 20;
+/// Applies until the queue's shard sets its own limit.
+const RECOVERY_RESIDENT_MESSAGES: usize = 1024;
 
 /// The message being enqueued, which is not in the body cache yet.
 #[derive(Clone, Copy)]
@@ -101,8 +104,10 @@ pub struct ClassicQueue {
 
 impl ClassicQueue {
     pub fn new(spec: QueueSpec, now: Timestamp) -> Self {
+        let mut state_machine = Queue::new(queue_settings(&spec), now);
+        state_machine.set_resident_messages(RECOVERY_RESIDENT_MESSAGES);
         Self {
-            state_machine: Queue::new(queue_settings(&spec), now),
+            state_machine,
             spec,
             bodies: BodyCache::default(),
             spilled: SpilledSet::default(),

@@ -189,6 +189,11 @@ impl Consumers {
         self.live_count
     }
 
+    /// Whether all consumers that have ever subscribed, of which there was one, are cancelled.
+    pub(crate) fn have_all_left(&self) -> bool {
+        self.next_join_order > 0 && self.live_count == 0
+    }
+
     pub(crate) fn has_exclusive(&self) -> bool {
         self.exclusive.is_some()
     }

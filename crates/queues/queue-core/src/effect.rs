@@ -35,8 +35,8 @@ pub enum Effect {
     /// A message's delivery count changed: persist `Queue::message_meta` before applying the next
     /// command. That returns `None` if the message has since left the queue.
     ///
-    /// Emitted only by classic queues with a delivery limit or delayed retries. Quorum queues
-    /// recover the count from their log and snapshots.
+    /// Emitted only by classic queues with a delivery limit or delayed retries. A Raft group
+    /// recovers the count from its log and snapshots instead.
     MetaChanged { seq: Seq },
     /// A message may be delivered, but this consumer needs a grant to receive it. Not repeated until
     /// after the next grant.

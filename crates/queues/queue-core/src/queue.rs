@@ -33,7 +33,7 @@
 //!
 //! # Versions, replay and snapshots
 //!
-//! Every member of a quorum queue applies the same log to this state machine, again after each
+//! Every member of a Raft group applies the same log to this state machine, again after each
 //! restart, and possibly with a different release. Members that apply an entry differently diverge
 //! silently (`docs/design/formats.md`). These rules cover all code that [`Queue::apply`] reaches:
 //!
@@ -46,7 +46,7 @@
 //!   a command or setting that drivers send only from that version on, as [`Settings::safeguards`]
 //!   is.
 //! - **Snapshots.** A member may start from a snapshot at any entry, so each field that influences a
-//!   quorum queue's transitions must be stored or derived in `snapshot.rs`. A field that is missing
+//!   replicated queue's transitions must be stored or derived in `snapshot.rs`. A field that is missing
 //!   there still compiles, and silently gets its value from [`Queue::new`]. Old snapshots must stay
 //!   readable, and new data may be written only from the version that introduces it.
 //!
@@ -147,7 +147,7 @@ pub struct Queue {
     evicted: u64,
     balance: Balance,
     /// The newest message at the time when dropping began to wait for a page. Not part of the
-    /// snapshot, because quorum queues are never paged out.
+    /// snapshot, because a Raft group never pages out.
     dropping_up_to: Option<Seq>,
     /// See [`Self::redelivery_loop`]; not part of the snapshot.
     redelivery_loop: Option<(Seq, u32)>,

@@ -15,7 +15,7 @@
 //!
 //! Messages with a group key are not in these lists, but in [`Groups`].
 //!
-//! A classic queue keeps only the ends of a backlog in memory; see [`crate::queue::paging`].
+//! A queue with one copy keeps only the ends of a backlog in memory; see [`crate::queue::paging`].
 
 pub(crate) mod backlog;
 pub(crate) mod indexed_fifo;
@@ -29,7 +29,7 @@ use model::time::Timestamp;
 
 use crate::groups::{Groups, Next, Removal};
 use crate::message::{Message, NEVER, SortedRun};
-use crate::queue::paging::{DEFAULT_RESIDENT_MESSAGES, Page};
+use crate::queue::paging::Page;
 use crate::ready::backlog::Backlog;
 use crate::ready::indexed_fifo::IndexedFifo;
 use crate::settings::Semantics;
@@ -51,14 +51,13 @@ pub(crate) struct ReadyMessages {
     /// Number of messages that need a trial.
     suspects: u64,
     /// See [`Queue::set_resident_messages`](crate::queue::Queue::set_resident_messages). `None` for a
-    /// queue that cannot page.
+    /// queue whose driver does not page.
     pub(crate) resident: Option<usize>,
 }
 
 impl ReadyMessages {
     pub(crate) fn new(semantics: Semantics) -> Self {
-        let resident = (semantics == Semantics::Classic).then_some(DEFAULT_RESIDENT_MESSAGES);
-        Self { semantics, resident, ..Self::default() }
+        Self { semantics, ..Self::default() }
     }
 
     pub(crate) fn len(&self) -> u64 {

@@ -104,7 +104,6 @@ impl<'de> Deserialize<'de> for Settings {
 /// | unsettled messages prevent queue expiry | no | yes |
 /// | length limit after a requeue | applies before redelivery | applies after redelivery |
 /// | single active consumer | highest priority, then oldest; never preempted | highest priority, then oldest; preempted by a higher priority once its messages are settled |
-/// | delivery count is persisted by | `Effect::MetaChanged` | the log and snapshots |
 /// | at-least-once dead-lettering | no | optional |
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Semantics {
@@ -165,6 +164,21 @@ impl Settings {
     /// Whether retries back off exponentially.
     pub(crate) fn has_retry_multiplier(&self) -> bool {
         self.scheduling.retry.is_some_and(|retry| retry.multiplier.is_some())
+    }
+
+    /// The headers that count the earlier deliveries of a redelivered message: all of them, and those
+    /// that failed.
+    pub fn count_headers(
+        &self,
+        acquired: u32,
+        failed: u32,
+    ) -> impl Iterator<Item = (&'static str, u32)> + use<> {
+        let (acquired, failed) = match self.semantics {
+            Semantics::Classic => (0, self.delivery_limit.map_or(0, |_| failed)),
+            Semantics::Quorum => (acquired, failed),
+        };
+        let headers = [("x-acquired-count", acquired), ("x-delivery-count", failed)];
+        headers.into_iter().filter(|(_, count)| *count > 0)
     }
 
     /// Maps a message's `priority` property to a priority level of this queue.

@@ -1,5 +1,6 @@
-//! The queue types that are replicated with Raft, with one group per queue: quorum queues, streams,
-//! the delay queues of delayed exchanges and the stores of retained MQTT messages.
+//! The queue types that are replicated with Raft, with one group per queue: quorum queues, classic
+//! queues with copies, streams, the delay queues of delayed exchanges and the stores of retained MQTT
+//! messages.
 //!
 //! ```text
 //!                 ┌──────────────── queue ─────────────────┐

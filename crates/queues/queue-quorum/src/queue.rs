@@ -465,10 +465,7 @@ impl RpcQueue for QuorumQueue {
     type Event = QuorumEvent;
 
     fn accepts(spec: &QueueSpec, _: NodeId) -> bool {
-        matches!(
-            spec.settings,
-            TypeSettings::Quorum { .. } | TypeSettings::Delay(_) | TypeSettings::Retained(_)
-        )
+        spec.placement.is_group() && !matches!(spec.settings, TypeSettings::Stream(_))
     }
 
     fn open(cx: &ShardContext, host: Arc<dyn ReplicaHost>, spec: QueueSpec) -> Self {
@@ -493,11 +490,6 @@ impl RpcQueue for QuorumQueue {
 
     fn handle(&mut self, cx: &mut ShardContext, op: QueueOp) {
         match (op, &mut self.replica) {
-            (QueueOp::Consume(mut consume), _) => {
-                // Quorum queues ignore the exclusive flag, as in RabbitMQ.
-                consume.spec.exclusive = false;
-                self.proxy.handle(cx, QueueOp::Consume(consume));
-            }
             (QueueOp::Request(command, reply_to), _) => {
                 match self.proxy.client.query_target(&command) {
                     Some(leader) => {

@@ -11,9 +11,9 @@
 //! ```
 //!
 //! The parts share the state machine and the bodies. Each keeps the rest of its state private, and
-//! reports its deadline to `Replica::next_deadline`. What only a leader has is in `LeaderState`,
-//! and is dropped with the term. `deferral` lets acknowledgements wait for the next
-//! entry, and `delivery_priority` lets confirms wait for deliveries.
+//! reports its deadline to `Replica::next_deadline`. What only a leader has is in `LeaderState` and
+//! `fetch`, and is dropped with the term. `deferral` lets acknowledgements wait for the next entry,
+//! and `delivery_priority` lets confirms wait for deliveries.
 
 mod apply;
 mod body_reads;
@@ -71,6 +71,8 @@ struct LeaderState {
     deliveries: Deliveries,
     responses: Responses,
     forwarder: Forwarder,
+    /// Whether the deletion of an abandoned auto-delete queue has been requested.
+    is_auto_deleting: bool,
 }
 
 /// The state of a replica's group, as last reported by the Raft host.
@@ -238,9 +240,21 @@ impl Replica {
 
     /// On the leader of a deleted queue, asks for its removal from the metadata. Each new leader asks
     /// again, because the node of the last one may have failed.
-    pub(crate) fn request_removal(&self, cx: &ShardContext, queue: QueueId) {
+    pub(crate) fn request_removal(&mut self, cx: &ShardContext, queue: QueueId) {
         if self.leader.is_some() && self.machine.is_deleted() {
             cx.ask_reaper(queue, ReaperRequest::Stopped { term: 0 });
+        }
+        self.request_auto_delete(cx, queue);
+    }
+
+    /// On the leader, asks for the deletion of an auto-delete queue whose consumers have gone, and
+    /// again if it has been used since.
+    fn request_auto_delete(&mut self, cx: &ShardContext, queue: QueueId) {
+        let Some(leader) = &mut self.leader else { return };
+        let is_due =
+            self.machine.queue().is_some_and(|it| it.is_abandoned() && it.dead_letter_count() == 0);
+        if !std::mem::replace(&mut leader.is_auto_deleting, is_due) && is_due {
+            cx.ask_reaper(queue, ReaperRequest::Unused);
         }
     }
 

@@ -254,7 +254,10 @@ impl FoundMessages {
 
     fn configure(&mut self, timestamp: Timestamp, settings: TypeSettings) {
         match (&mut self.store, &settings) {
-            (FoundStore::Queue(empty, _), TypeSettings::Quorum { queue, .. }) => {
+            (
+                FoundStore::Queue(empty, _),
+                TypeSettings::Classic(queue) | TypeSettings::Quorum { queue, .. },
+            ) => {
                 empty.apply(timestamp, Command::Configure(queue.clone()), &mut Vec::new());
             }
             (FoundStore::Stream(store), TypeSettings::Stream(settings)) => {

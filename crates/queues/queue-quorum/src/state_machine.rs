@@ -162,7 +162,7 @@ impl QueueStateMachine {
         &self.store
     }
 
-    /// The messages and consumers of a quorum queue; `None` for other types.
+    /// The messages and consumers of a quorum or classic queue; `None` for other types.
     pub fn queue(&self) -> Option<&Queue> {
         if let Store::Queue(store) = &self.store { Some(store.queue()) } else { None }
     }

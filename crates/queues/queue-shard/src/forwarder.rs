@@ -363,7 +363,7 @@ impl Forwarder {
             if fanout.unsettled > 1 {
                 fanout.unsettled -= 1;
                 // The next leader must see the refusal for itself.
-                if !is_refused && !matches!(source.spec.settings, TypeSettings::Classic(_)) {
+                if !is_refused && source.spec.placement.is_group() {
                     self.unreported.insert((seq, target));
                 }
                 return;

@@ -114,7 +114,12 @@ impl Placement {
         if let Self::Paired(owner) = self { Some(*owner) } else { None }
     }
 
-    /// The members of a quorum queue or stream; empty for other queues.
+    /// Whether the queue has a Raft group.
+    pub fn is_group(&self) -> bool {
+        matches!(self, Self::Quorum { .. })
+    }
+
+    /// The members of the queue's Raft group; empty if it has none.
     pub fn members(&self) -> &[Member] {
         if let Self::Quorum { members, .. } = self { members } else { &[] }
     }

@@ -29,6 +29,7 @@ macro_rules! counters {
             pub discards: Arc<Discards>,
             pub taps: Arc<Taps>,
             pub traffic: Traffic,
+            pub emptied: crate::emptied::EmptiedQueues,
         }
 
         impl Totals {

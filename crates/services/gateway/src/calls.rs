@@ -34,7 +34,7 @@ use client_api::request::{
 };
 use futures_util::FutureExt as _;
 use metadata::access::{Access, Right};
-use metadata::objects::queue::{Location, Queue};
+use metadata::objects::queue::{Location, Queue, QueueKind};
 use metadata::{arguments, scheduling};
 use model::id::{ConsumerId, QueueId, Seq};
 use model::refusal::code;
@@ -222,12 +222,6 @@ impl Gateway {
     /// would drop. Letters that have no target, or whose target refuses them, are not waited for.
     /// Gives up on the others after [`FORWARDING_TIMEOUT`].
     pub(super) async fn prepare_removal(&mut self, queue: &Queue) -> Result<Preparation, Error> {
-        // Such a queue refuses the removal at once, but would make the count wait.
-        if self.cx.lacks_active_node(queue)
-            && self.cx.router.state().effective_queue(queue).dead_letter_exchange.is_none()
-        {
-            return Ok(Preparation::NotRunning);
-        }
         self.flush_all().await;
         let mut deadline = None;
         while deadline.is_none_or(|deadline| Instant::now() < deadline) {
@@ -388,7 +382,7 @@ impl Gateway {
         result
     }
 
-    /// A classic queue is told which connection settles a fetched message, because it may have
+    /// A queue without a Raft group is told which connection settles a fetched message, because it may have
     /// given that message to another.
     pub(super) fn stage_settlement(
         &mut self,
@@ -474,7 +468,7 @@ impl Gateway {
         let priority =
             i32::try_from(priority).unwrap_or(if priority < 0 { i32::MIN } else { i32::MAX });
         // The limit is part of the logged subscription, so earlier ones replay as they were applied.
-        let is_quorum_queue = holds_messages && queue.has_raft_group();
+        let is_quorum_queue = queue.kind == QueueKind::Quorum;
         let flow = match consume.flow {
             Flow::Prefetch(0) if is_quorum_queue && !consume.no_ack => DEFAULT_QUORUM_FLOW,
             flow => flow,
@@ -486,7 +480,8 @@ impl Gateway {
             consumer,
             tag: consume.tag,
             acks: self.ack_mode(&queue, consume.no_ack),
-            exclusive: consume.exclusive && holds_messages,
+            // Quorum queues ignore the flag, as in RabbitMQ.
+            exclusive: consume.exclusive && queue.kind == QueueKind::Classic,
             priority,
             timeout,
             flow,

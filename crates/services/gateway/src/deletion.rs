@@ -19,7 +19,6 @@ use model::id::{NodeId, QueueId};
 use queue_shard::command::{Command as ShardCommand, DeleteConditions, DeleteResult, IfEmpty};
 use queue_shard::rpc::command::QueueCommand;
 use queue_shard::rpc::response::Reply as QueueReply;
-use queue_shard::spec::journal_owner;
 
 use crate::calls::{Preparation, count_reply, timeout_error};
 use crate::context::GatewayContext;
@@ -150,15 +149,25 @@ impl Gateway {
                 self.cx.router.state().queue_by_id(queue).is_some_and(|it| it.auto_delete);
             // No client waits for a forced close, and the home node deletes the queue in any case.
             if is_auto && !self.record.is_force_closed() {
-                drop(self.call_shard(queue, QueueCommand::Delete(DeleteConditions::UNUSED)).await);
+                drop(self.stop_unused(queue).await);
             }
         }
+    }
+
+    /// Stops an auto-delete queue unless it has a consumer. A Raft group refuses that while it has dead
+    /// letters, so they get time to leave.
+    async fn stop_unused(&mut self, id: QueueId) -> Result<QueueReply, Error> {
+        let queue = self.cx.router.state().queue_by_id(id).cloned();
+        if let Some(queue) = queue.filter(|queue| queue.has_raft_group()) {
+            self.prepare_removal(&queue).await?;
+        }
+        self.call_shard(id, QueueCommand::Delete(DeleteConditions::UNUSED)).await
     }
 
     /// Deletes an auto-delete queue after this connection cancelled its last consumer, unless a new
     /// consumer has subscribed since.
     pub(super) async fn delete_unused(&mut self, queue: QueueId) -> Result<(), Error> {
-        let reply = self.call_shard(queue, QueueCommand::Delete(DeleteConditions::UNUSED)).await?;
+        let reply = self.stop_unused(queue).await?;
         if matches!(reply, QueueReply::Deleted(DeleteResult::Deleted(_)))
             && let Some(queue) = self.phase.session()?.state.queue_by_id(queue).cloned()
         {
@@ -170,13 +179,6 @@ impl Gateway {
 }
 
 impl GatewayContext {
-    /// Whether the queue is in a journal pair that no connected node serves.
-    pub(crate) fn lacks_active_node(&self, queue: &Queue) -> bool {
-        journal_owner(&self.router.state(), queue).is_some_and(|owner| {
-            owner.active_node.is_none_or(|active| self.cluster.boot_of(active.node) != Some(active))
-        })
-    }
-
     /// Refuses to remove a durable queue that nodes which do not respond can serve by themselves.
     /// They would not learn of the deletion, and keep serving their clients.
     fn check_stopped(&self, queue: &Queue) -> Result<(), Refusal> {

@@ -43,6 +43,8 @@ pub(super) fn isolated_pair_context(
         outage_timeout: Duration::ZERO,
         local,
         default_group_size: 3,
+        classic_group_size: 1.into(),
+        alarms: Arc::default(),
         default_locator: metadata::placement::Locator::ClientLocal,
         default_queue_type: metadata::objects::queue::QueueKind::Classic,
         vhost_defaults: metadata::vhost_defaults::VhostDefaults::default(),

@@ -416,10 +416,10 @@ impl<H: MoveHost> Transfer<H> {
         Ok(Ok(batch))
     }
 
-    /// Whether the acquired messages are the ones in `page`. A classic queue that restarted after
+    /// Whether the acquired messages are the ones in `page`. A queue with one copy that restarted after
     /// the page was read may have given the numbers of unstored messages to new ones.
     async fn is_unchanged(&self, query: BrowseQuery, page: &Page, acquired: &[Seq]) -> bool {
-        if self.plan.source.kind == QueueKind::Quorum {
+        if self.plan.source.has_raft_group() {
             return true;
         }
         let Ok(current) = Box::pin(self.host.browse(query)).await else { return false };

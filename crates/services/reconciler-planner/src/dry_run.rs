@@ -28,6 +28,10 @@ pub fn apply_action(observed: &mut ObservedState, action: &Action) {
         Action::Add { node }
         | Action::Promote { node }
         | Action::Replace { replacement: node, .. } => add_voter(observed, node.id),
+        Action::AddBoth { node, second } => {
+            add_voter(observed, node.id);
+            add_voter(observed, second.id);
+        }
         Action::Remove { node } => remove_member(observed, node.id),
         Action::Relocate { from, to } => {
             add_voter(observed, to.id);

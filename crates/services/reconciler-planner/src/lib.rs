@@ -1,4 +1,4 @@
-//! Pure planning and scheduling logic for continuous membership reconciliation of quorum queues.
+//! Pure planning and scheduling logic for continuous membership reconciliation of replicated queues.
 //!
 //! ```text
 //!  desired (config, policies) ──────────────┐

@@ -23,7 +23,7 @@
 //! 1. Replace a member whose node was wiped.
 //! 2. Remove a member whose node was forgotten, if `auto_remove` is on.
 //! 3. Relocate a member whose node has been down for `replace_after`.
-//! 4. Add a member if the group is below its target size.
+//! 4. Add a member if the group is below its target size, or two if it has only one.
 //!
 //! Removals come first: growing while lost members still count can leave the group with an even
 //! size or unable to commit.
@@ -33,7 +33,8 @@ use model::time::Millis;
 
 use crate::blocker::Blocker;
 use crate::desired::DesiredState;
-use crate::observed::{Member, MemberRecord, MemberStage, Node, ObservedState};
+use crate::dry_run::apply_action;
+use crate::observed::{Member, MemberRecord, MemberStage, Node, NodeLabel, ObservedState};
 use crate::placement;
 use crate::step::{Action, Step, StepReason};
 
@@ -68,11 +69,11 @@ impl Plan {
         self.blockers.iter().any(|reason| matches!(reason, Blocker::MemberLags { .. }))
     }
 
-    /// Whether an optional step chooses a node for a member, so that it must be planned again with
+    /// Whether an optional step copies the queue to a node, so that it must be planned again with
     /// [`ObservedState::disk_headroom`].
     pub fn needs_space(&self) -> bool {
         let action = self.steps.iter().find(|step| !step.is_mandatory()).map(|step| &step.action);
-        matches!(action, Some(Action::Add { .. } | Action::Relocate { .. }))
+        action.and_then(Action::target_node).is_some()
     }
 
     /// Whether there are fewer voters than the target size.
@@ -164,6 +165,21 @@ impl<'p> Planner<'p> {
         }
         // Removals are quick, whereas the other steps copy the queue.
         self.plan.steps.sort_by_key(|step| step.action.target_node().is_some());
+        self.combine_additions();
+    }
+
+    /// Lets two members that wait to join a sole voter do so in one step.
+    fn combine_additions(&mut self) {
+        let joining = |step: &Step| match &step.action {
+            Action::Add { node } | Action::Promote { node } => Some(node.clone()),
+            _ => None,
+        };
+        if let (1, [first, other]) = (self.plan.voters, &mut self.plan.steps[..])
+            && let Some((node, second)) = joining(first).zip(joining(other))
+        {
+            first.action = Action::AddBoth { node, second };
+            self.plan.steps.pop();
+        }
     }
 
     /// Whether the member votes and has the log, although its record does not say so yet.
@@ -304,6 +320,9 @@ impl<'p> Planner<'p> {
             return Err(Blocker::RecentFailure { node: replacement });
         }
         self.check_can_copy()?;
+        if !observed.has_space(node.id) {
+            return Err(Blocker::NoSpace { node: replacement, bytes: observed.transfer_bytes });
+        }
         let action = Action::Replace { lost: observed.label(lost), replacement };
         Ok(Step { action, reason: StepReason::Wiped })
     }
@@ -392,10 +411,23 @@ impl<'p> Planner<'p> {
         };
         let member_blocker = health.clone().err().filter(is_worth_reporting);
         if let (Ok(node), Ok(())) = (&node, health) {
-            let action = Action::Add { node: observed.label(*node) };
+            let action = match (size == 1 && target > 2).then(|| self.second_node(*node)) {
+                Some(Ok(second)) => Action::AddBoth { node: observed.label(*node), second },
+                Some(Err(blocker)) => return self.plan.blockers.push(blocker),
+                None => Action::Add { node: observed.label(*node) },
+            };
             self.plan.steps.push(Step { action, reason: StepReason::BelowTarget { size, target } });
         }
         self.plan.blockers.extend(node.err().into_iter().chain(member_blocker));
+    }
+
+    /// The node that would be chosen once `first` has a member, so that the two differ in zone.
+    fn second_node(&self, first: NodeId) -> Result<NodeLabel, Blocker> {
+        let mut observed = self.observed.clone();
+        apply_action(&mut observed, &Action::Add { node: self.observed.label(first) });
+        let next = Planner { desired: self.desired, observed: &observed, plan: Plan::default() };
+        let too_few = Blocker::EvenSize { size: self.plan.size, target: self.plan.target };
+        next.choose_node(next.candidates(), 1, None, too_few).map(|node| observed.label(node))
     }
 
     /// Checks that the existing members and the transfer size allow adding a member.

@@ -462,7 +462,7 @@ impl Scheduler {
                 let delay = Millis(min_delay.0.saturating_mul(factor).min(max_delay.0));
                 state.failures += 1;
                 state.not_before = now + delay;
-                if let Some(node) = step.action.target_node() {
+                for node in step.action.target_nodes() {
                     // Avoid the node for longer than the backoff, so that the retry picks another
                     // node.
                     let delay = Millis(delay.0.saturating_mul(2).min(max_delay.0));

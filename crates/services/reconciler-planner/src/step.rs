@@ -18,6 +18,11 @@ pub enum Action {
     /// Add a learner and promote it once it has caught up.
     #[display("add a member on {node}")]
     Add { node: NodeLabel },
+    /// Add two learners to a group of one, and promote them together. With two voters, the failure of
+    /// either would stop the queue.
+    #[display("add members on {node} and {second}")]
+    #[strum(serialize = "add")]
+    AddBoth { node: NodeLabel, second: NodeLabel },
     /// Promote a learner once it has caught up.
     #[display("promote the member on {node} to voter")]
     Promote { node: NodeLabel },
@@ -34,8 +39,8 @@ pub enum Action {
         /// The node that hosts the new member.
         replacement: NodeLabel,
     },
-    /// Add and promote a member on `to`, and only then remove the one on `from`. If interrupted,
-    /// the next leader completes the change.
+    /// Add a learner on `to`, and give it the vote of the member on `from` once it has caught up. If
+    /// interrupted, the next leader completes the change.
     #[display("replace the member on {from} with a new member on {to}")]
     Relocate { from: NodeLabel, to: NodeLabel },
 }
@@ -97,10 +102,17 @@ impl Action {
         self.into()
     }
 
+    /// Like [`Self::target_node`], with the second node of [`Self::AddBoth`].
+    pub fn target_nodes(&self) -> impl Iterator<Item = NodeId> + use<> {
+        let second = if let Self::AddBoth { second, .. } = self { Some(second.id) } else { None };
+        self.target_node().into_iter().chain(second)
+    }
+
     /// The node that must take part for the action to succeed. `None` for a removal.
     pub fn target_node(&self) -> Option<NodeId> {
         match self {
             Self::Add { node }
+            | Self::AddBoth { node, .. }
             | Self::Promote { node }
             | Self::Replace { replacement: node, .. }
             | Self::Relocate { to: node, .. } => Some(node.id),

@@ -6,9 +6,12 @@
 //!                                 ─► add learner ─► …
 //!           replica lost data:  record as lost ─► remove from group
 //!                                 ─► record as unstarted (new keyspace) ─► add learner ─► …
-//!  relocate add, recording the member that is replaced ─► delete that member
+//!  relocate add, recording the member that is replaced ─► swap the votes ─► remove its record
 //!  delete   remove from group ─► remove record
 //! ```
+//!
+//! A sole voter promotes two members at once if it can, and a relocation swaps two in one change, so
+//! that the group does not pass through an even size.
 //!
 //! If a change is interrupted, the member records in the metadata and the Raft membership determine
 //! the remaining steps, and the reconciler of the next leader runs them. A lost member is
@@ -37,11 +40,12 @@
 //! predecessor frees.
 //!
 //! The `group_view` module names the states of a member and chooses the steps. This one performs
-//! them: `Health` says which voters count, and every wait goes through `poll_until`. The forced
+//! them: `Health` says which voters count, and `promotion` waits for new members. The forced
 //! shrink, which follows other rules, is in `force_shrink`.
 
 mod force_shrink;
 mod group_view;
+mod promotion;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -66,16 +70,12 @@ use reconciler_planner::plan::plan;
 use reconciler_planner::step::{Action, Step};
 use tokio::time::{Instant, timeout};
 
-use self::group_view::{Addition, BeforeRemoval, GroupView, Standing, check_quorum, is_majority};
+use self::group_view::{Addition, BeforeRemoval, GroupView, Standing, is_majority};
 use crate::membership_backend::MembershipBackend;
 use crate::observer::observe;
 
 /// Timeout for committing a Raft membership change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Timeout for a new learner to replicate the log.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_mins(10);
-/// Timeout for a node to report the replica of a new member.
-const REPLICA_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout for asking a node about its replica. A running node responds quickly; without a response
 /// the replica is assumed to be healthy.
@@ -153,7 +153,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
     pub(crate) fn validate(&self, id: QueueId, node: NodeId, change: MemberChange) -> StepResult {
         let state = self.backend.state();
         let queue = state.queue_by_id(id).ok_or(MemberError::NotFound)?;
-        if !queue.kind.capabilities().raft_group {
+        if !queue.has_raft_group() {
             return Err(MemberError::NotQuorumQueue);
         }
         match state.node(node) {
@@ -202,6 +202,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
             | Action::Replace { replacement: node, .. } => {
                 self.add_member(queue, node.id, None).await
             }
+            Action::AddBoth { node, second } => self.add_both(queue, node.id, second.id).await,
             Action::Relocate { from, to } => self.relocate(queue, from.id, to.id).await,
             Action::Remove { node } => self.delete_member(queue, node.id, false).await,
         }
@@ -216,6 +217,25 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
             return Ok(added);
         }
         self.delete_member(queue, from, false).await
+    }
+
+    /// Grows a group of one to three. Both members are recorded at once, so that the promotion of
+    /// either takes the other along, also after an interruption.
+    async fn add_both(&self, id: QueueId, node: NodeId, second: NodeId) -> MemberChangeResult {
+        let nodes = [node, second];
+        let is_new = self.queue(id)?.member(node).is_none();
+        let additions = nodes.map(|node| Command::AddMember { queue: id, node: node.0 });
+        self.backend.submit(Command::Atomic(additions.into())).await.map_err(unavailable_error)?;
+        let result = self.add_member(id, node, None).await;
+        if let Err(error) = &result {
+            let queue = self.queue(id)?;
+            for member in nodes.iter().filter_map(|node| queue.member(*node)) {
+                if self.should_roll_back(error, member, is_new) {
+                    self.roll_back_add(id, member).await;
+                }
+            }
+        }
+        result
     }
 
     fn begin_change(&self, queue: QueueId) -> StepResult<ChangeGuard<'_>> {
@@ -353,113 +373,6 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         let outcome = self.backend.submit(add).await.map_err(unavailable_error)?;
         let member = outcome.queue.as_ref().and_then(|queue| queue.member(node)).copied();
         member.map(|member| (member, true)).ok_or(MemberError::NotFound)
-    }
-
-    /// Takes a recorded member to [`Standing::Voter`]: deletes the members of its node's `previous`
-    /// incarnations, adds it as a learner, waits for it to catch up, records it as started and
-    /// promotes it.
-    async fn promote(&self, id: QueueId, member: &Member, previous: &[NodeId]) -> StepResult {
-        for &replaced in previous {
-            self.delete_member(id, replaced, false).await?;
-        }
-        let node = member.node;
-        self.wait_for_replica(id, member, 0).await?;
-        if self.leader_status(id)?.members.iter().all(|peer| peer.node != node) {
-            self.commit_change(id, MembershipChange::AddLearner(node)).await?;
-        }
-        // Includes the entry that added the learner, so that an empty replica never qualifies.
-        let target_index = self.leader_status(id)?.last;
-        self.wait_for_catch_up(id, member, target_index).await?;
-        // The match index does not show which replica acknowledged the entries: the node may have
-        // restarted with outdated metadata, or another leader may have added the learner.
-        self.wait_for_replica(id, member, target_index.unwrap_or(0)).await?;
-        // The member may vote from here on, so it must never again start without its data.
-        let mut started = vec![MemberRef::new(id, member)];
-        // A forced shrink needs a started survivor, so the leader must not wait for the next scan.
-        let leader = self.queue(id)?.member(self.backend.local_id()).copied();
-        let leader = leader
-            .filter(|leader| matches!(leader.stage, MemberStage::Initial | MemberStage::Unstarted));
-        started.extend(leader.map(|leader| MemberRef::new(id, &leader)));
-        let started = Command::MembersStarted(started);
-        self.backend.submit(started).await.map_err(unavailable_error)?;
-        let is_same_member = |current: &Member| {
-            current.keyspace == member.keyspace && current.stage == MemberStage::Started
-        };
-        if !self.queue(id)?.member(node).is_some_and(is_same_member) {
-            // The member was removed concurrently, and its node is deleting the log.
-            return Err(MemberError::ChangeInProgress);
-        }
-        // Check again after the wait: an unavailable voter would only increase the quorum size.
-        self.check_up(node)?;
-        let view = self.leader_view(id)?;
-        let mut voters = view.voters();
-        voters.insert(node);
-        check_quorum(self.count_voting(&view, &voters).await, voters.len())?;
-        self.commit_change(id, MembershipChange::Promote(node)).await
-    }
-
-    /// Waits until the node of `member` reports that it runs this member's replica, with a log that
-    /// reaches `index`. On timeout the learner is removed, so that the next attempt does not rely on
-    /// what another replica acknowledged.
-    async fn wait_for_replica(&self, id: QueueId, member: &Member, index: u64) -> StepResult {
-        let node = member.node;
-        let has_replica = || async {
-            let replica = self.backend.fetch_replica(id, node).await;
-            let replica = replica.filter(|replica| replica.keyspace == Some(member.keyspace.0));
-            if replica.is_some_and(|replica| replica.last_index >= index) {
-                return Ok(Progress::Done);
-            }
-            // Give up if this node no longer leads.
-            self.leader_view(id)?;
-            self.check_up(node)?;
-            Ok(Progress::Pending)
-        };
-        let result = self.poll_until(id, Some(REPLICA_TIMEOUT), has_replica).await;
-        if result != Err(MemberError::TimedOut) {
-            return result;
-        }
-        let view = self.leader_view(id)?;
-        if view.contains(node) && !view.is_voter(node) {
-            self.remove_from_group(id, node).await?;
-        }
-        Err(MemberError::Failed(format!(
-            "node {} does not run the new member; check that it is ready and try again",
-            self.backend.state().node_name(node)
-        )))
-    }
-
-    /// Waits until the learner has acknowledged the entries up to `index`. An addition fails if its
-    /// node has a disk alarm meanwhile.
-    async fn wait_for_catch_up(
-        &self,
-        id: QueueId,
-        member: &Member,
-        index: Option<u64>,
-    ) -> StepResult {
-        let node = member.node;
-        let is_caught_up = || async {
-            let status = self.leader_status(id)?;
-            let learner = status.members.iter().find(|peer| peer.node == node);
-            // The learner may have been removed concurrently.
-            let matched = learner.ok_or(MemberError::ChangeInProgress)?.matched;
-            if self.queue(id)?.member(node).is_some_and(|record| record.stage == MemberStage::Lost)
-            {
-                return Err(MemberError::Failed("the new member has lost its data".into()));
-            }
-            if member.is_addition && self.backend.has_disk_alarm(node) {
-                return Err(MemberError::Failed(format!(
-                    "node {} has a disk alarm; free disk space there or choose another node",
-                    self.backend.state().node_name(node)
-                )));
-            }
-            if matched.is_some() && matched >= index {
-                return Ok(Progress::Done);
-            }
-            self.check_up(node)?;
-            // Learners do not probe for a leader, so nothing else would wake it.
-            Ok(if status.is_hibernating { Progress::NeedsWake } else { Progress::Pending })
-        };
-        self.poll_until(id, Some(CATCH_UP_TIMEOUT), is_caught_up).await
     }
 
     /// Repeats `check` until it is done or fails. Leadership, the group and its nodes can change

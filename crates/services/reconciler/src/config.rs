@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use metadata::objects::queue::Queue;
+use metadata::objects::queue::{Queue, QueueKind};
 use metadata::placement;
 use metadata::state::State;
 use model::time::Millis;
@@ -25,6 +25,8 @@ pub struct ReconciliationConfig {
     pub target_group_size: u64,
     /// `quorum_queue.initial_group_size`: the declared size of queues that do not specify one.
     pub initial_group_size: u64,
+    /// `classic_queue.group_size`.
+    pub classic_group_size: u64,
     /// Maximum lag of existing members, in log entries, for a member to be added.
     pub max_lag: u64,
     /// Maximum bytes of messages and log to copy to a new member of a quorum queue; 0 means
@@ -37,14 +39,6 @@ pub struct ReconciliationConfig {
 impl ReconciliationConfig {
     /// Returns the desired state of a queue.
     pub fn desired(&self, state: &State, queue: &Queue) -> DesiredState {
-        let sizes = state.target_size(queue);
-        let declared = placement::declared_size(
-            state,
-            &queue.vhost,
-            &queue.name,
-            &queue.arguments,
-            self.initial_group_size,
-        );
         // The limit waits for a backlog to be consumed, which does not shrink a stream.
         let max_transfer_bytes =
             if queue.kind.capabilities().destructive_reads { self.max_log_size } else { 0 };
@@ -52,15 +46,30 @@ impl ReconciliationConfig {
             enabled: self.enabled,
             auto_remove: self.auto_remove,
             replace_after: self.replace_after.map(Millis::from),
-            target: TargetSize {
-                configured: self.target_group_size,
-                policy: sizes.policy,
-                operator_policy: sizes.operator_policy,
-                argument: sizes.argument,
-                declared,
-            },
+            target: self.target(state, queue),
             max_lag: self.max_lag,
             max_transfer_bytes,
+        }
+    }
+
+    fn target(&self, state: &State, queue: &Queue) -> TargetSize {
+        if queue.kind == QueueKind::Classic {
+            let declared = state.target_copies(queue, self.classic_group_size);
+            return TargetSize { declared, ..TargetSize::default() };
+        }
+        let (sizes, Queue { vhost, name, arguments, .. }) = (state.target_size(queue), queue);
+        TargetSize {
+            configured: self.target_group_size,
+            policy: sizes.policy,
+            operator_policy: sizes.operator_policy,
+            argument: sizes.argument,
+            declared: placement::declared_size(
+                state,
+                vhost,
+                name,
+                arguments,
+                self.initial_group_size,
+            ),
         }
     }
 

@@ -111,10 +111,16 @@ impl Reconciler {
 
     /// Runs until shutdown.
     pub async fn run(self: Arc<Self>) {
-        tokio::join!(run_loop(&self), self.watch_downtimes(), crate::repair::run(&self.members));
+        let members = &self.members;
+        tokio::join!(
+            run_loop(&self),
+            self.watch_downtimes(),
+            crate::repair::run(members),
+            crate::homecoming::run(members),
+        );
     }
 
-    /// Keeps the observed downtimes current, and starts a pass when one reaches `replace_after`.
+    /// Keeps the observed downtimes current, and acts when one reaches `replace_after`.
     async fn watch_downtimes(&self) {
         let mut overdue = BTreeSet::new();
         loop {
@@ -126,6 +132,7 @@ impl Reconciler {
             let previous = std::mem::take(&mut overdue);
             let due = downtimes.iter().filter(|(_, downtime)| Some(**downtime) >= delay);
             overdue.extend(due.map(|(node, _)| *node));
+            self.cluster.demote_dead_voter(&overdue).await;
             let mut nodes = self.nodes.lock();
             if !nodes.downtimes.keys().eq(downtimes.keys()) {
                 self.members.triggers.on_peers_changed();
@@ -361,7 +368,7 @@ impl ReconcileLoop for Arc<Reconciler> {
                 },
                 Some(Task::Scan) => self.scan(steps).await,
                 Some(Task::Perform(queue, step)) => {
-                    if let Some(node) = step.action.target_node() {
+                    for node in step.action.target_nodes() {
                         self.nodes.lock().add_expected_member(node);
                     }
                     steps.spawn(Arc::clone(self).run_step(queue, step));

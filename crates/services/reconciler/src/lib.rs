@@ -1,4 +1,4 @@
-//! Membership reconciliation: completes the interrupted membership changes of the quorum queues that
+//! Membership reconciliation: completes the interrupted membership changes of the queues that
 //! this node leads, keeps them at their target size and replaces members that are gone.
 //!
 //! ```text
@@ -22,6 +22,7 @@ mod clock;
 pub mod config;
 mod driver;
 mod event_loop;
+mod homecoming;
 pub mod members;
 pub mod membership_backend;
 mod observer;

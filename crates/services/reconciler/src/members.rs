@@ -47,9 +47,9 @@ use crate::change_executor::{ChangeExecutor, MemberChange};
 use crate::membership_backend::{MembershipBackend as _, NodeBackend, fetch_member, request_peer};
 use crate::triggers::Triggers;
 
-/// Timeout for a forwarded change. Exceeds the leader's catch-up timeout.
+/// Timeout for a forwarded change. The leader continues a copy that takes longer.
 const REMOTE_CHANGE_TIMEOUT: Duration = Duration::from_mins(11);
-const MAX_CONCURRENT_TRANSFERS: usize = 64;
+pub(crate) const MAX_CONCURRENT_TRANSFERS: usize = 64;
 /// How long a change is retried while the queue has no leader.
 const LEADER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a change is retried while another change is in progress.
@@ -354,7 +354,7 @@ impl MembershipService {
             .filter(|id| !state.was_forgotten(*id) && state.node(*id).is_none_or(|node| !node.lost))
             .collect();
         match remaining[..] {
-            [] => queue.kind.capabilities().raft_group,
+            [] => queue.has_raft_group(),
             [last] if last == self.cluster.local.node => {
                 self.queues.replicas.lost_reason(queue.id).is_some()
             }

@@ -438,6 +438,7 @@ mod tests {
             snapshot_index: 0,
             log_bytes: 0,
             body_bytes: 0,
+            received_chunks: 0,
             hibernated: false,
             damaged,
             blocked: false,

@@ -106,7 +106,6 @@ metrics: 15692
   "listeners.http" "none"
   "listeners.metrics" "none"
   "mqtt.durable_queue_type" "quorum"
-  "quorum_queue.continuous_membership_reconciliation.enabled" true
 }}
 {{- range $name, $port := include "leveret.ports" . | fromYaml }}
   {{- $_ := set $config (print "listeners." (replace "-" "_" $name)) (print (eq $.Values.ipFamily "IPv6" | ternary "[::]:" "0.0.0.0:") $port) }}

@@ -197,8 +197,9 @@ fn every_reported_value_changes_or_is_a_documented_constant() {
     let reconciliation = |key| format!("quorum_queue.continuous_membership_reconciliation.{key}");
     let mut cluster = ClusterBuilder::new()
         .set("quorum_queue.hibernate_after", "500ms")
-        .set_on(0, &reconciliation("enabled"), "true")
-        .set_on(0, &reconciliation("auto_remove"), "true")
+        .set_on(1, &reconciliation("enabled"), "false")
+        .set_on(2, &reconciliation("enabled"), "false")
+        .set_on(1, &reconciliation("auto_remove"), "false")
         .set_on(0, &reconciliation("target_group_size"), "4")
         .set_on(0, &reconciliation("trigger_interval"), "100ms")
         .set_on(2, "memory.limit", "3GiB")
@@ -268,6 +269,9 @@ fn exercise_dead_lettering(cluster: &Cluster, audit: &mut Audit) {
     consumer.consume(1, "deleted", "cancelled").unwrap();
     assert!(cluster.api(1).delete("queues/%2F/deleted").status < 300);
     client.declare_queue(1, "dead", DURABLE, &Table::default()).unwrap();
+    let policy = json!({"pattern": "^mirrored$", "definition": {"ha-mode": "all"}});
+    assert_eq!(cluster.api(0).put("policies/%2F/mirrored", &policy).status, 201);
+    client.declare_queue(1, "mirrored", DURABLE, &Table::default()).unwrap();
     for kind in ["classic", "quorum"] {
         let queue = format!("dying-{kind}");
         let arguments = table! {

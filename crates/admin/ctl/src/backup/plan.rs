@@ -18,7 +18,7 @@ use metadata::objects::policy::{ApplyTo, Policy};
 use metadata::objects::queue::Queue;
 use metadata::objects::vhost::Vhost;
 use metadata::state::State;
-use metadata::{deduplication, scheduling};
+use metadata::{copies, deduplication, scheduling};
 use serde_json::{Map, json};
 
 use super::{is_saved, shovels};
@@ -202,31 +202,38 @@ impl Plan {
         self.objects.push(Command::DeleteVhostLimit { vhost: vhost.clone(), limit: None });
     }
 
-    /// A queue's journal depends on the policies at the time of its declaration, which may have
-    /// changed since. A temporary policy selects the same journal without changing the queue's
-    /// arguments, and spreads the other queues over the nodes.
+    /// Where a queue is stored depends on the policies at the time of its declaration, which may have
+    /// changed since. A temporary policy selects the same journal or number of copies without changing
+    /// the queue's arguments, and spreads the queues over the nodes.
     fn add_queues(&mut self, source: &State, vhost: &Name) {
-        let mut by_journal: BTreeMap<Option<&str>, Vec<Command>> = BTreeMap::new();
+        let mut by_storage: BTreeMap<(Option<&str>, bool), Vec<Command>> = BTreeMap::new();
         // The declaration of a delayed exchange creates its delay queue.
         let declared = source.queues(vhost).filter(|queue| queue.delayed_exchange.is_none());
         for queue in declared.filter(|queue| is_saved(source, queue)) {
-            let commands = by_journal.entry(queue.journal.as_deref()).or_default();
+            let policy = source.effective_queue(queue).effective_policy_definition;
+            let opts_out = policy.get(copies::PARAMS_KEY).is_some_and(|count| *count == 1);
+            let commands = by_storage.entry((queue.journal.as_deref(), opts_out)).or_default();
             commands.push(declare_queue(queue));
             if queue.is_paused {
                 let (vhost, name) = (vhost.clone(), queue.name.clone());
                 commands.push(Command::SetQueuePaused { vhost, name, paused: true });
             }
         }
-        for (journal, declarations) in by_journal {
+        for ((journal, opts_out), declarations) in by_storage {
             let (key, value) =
                 journal.map_or(("queue-leader-locator", "balanced"), |name| ("x-journal", name));
+            let mut definition = Map::from_iter([(key.to_owned(), json!(value))]);
+            if opts_out {
+                definition.insert(copies::MODE_KEY.into(), json!("exactly"));
+                definition.insert(copies::PARAMS_KEY.into(), json!(1));
+            }
             let name = Name::from(RESTORE_PARAMETER);
             self.objects.push(Command::PutPolicy(Policy {
                 vhost: vhost.clone(),
                 name: name.clone(),
                 pattern: ".*".into(),
                 apply_to: ApplyTo::Queues,
-                definition: Map::from_iter([(key.to_owned(), json!(value))]),
+                definition,
                 priority: 0,
                 owner: None,
             }));

@@ -15,7 +15,7 @@ use admin_api::browse::{Page, RESTORE_PARAMETER};
 use admin_api::restore::find_existing_object;
 use metadata::command::Command;
 use metadata::objects::parameter::GlobalParameter;
-use metadata::objects::queue::Queue;
+use metadata::objects::queue::{Queue, QueueKind};
 use metadata::state::State;
 use metadata::store::dump;
 use model::settings::Overflow;
@@ -385,7 +385,7 @@ fn warn_if_over_limit(definitions: &State, queue: &Queue, ready: Totals) -> bool
     let drops_head = match settings.overflow {
         Overflow::DropHead => true,
         Overflow::RejectPublish => false,
-        Overflow::RejectPublishDlx => queue.kind.capabilities().raft_group,
+        Overflow::RejectPublishDlx => queue.kind != QueueKind::Classic,
     };
     let is_over_limit = settings.max_length.is_some_and(|max| ready.messages > max)
         || settings.max_bytes.is_some_and(|max| ready.bytes > max);

@@ -51,7 +51,8 @@ pub enum CheckCommand {
     CheckIfNewQuorumQueueReplicasHaveFinishedInitialSync,
     /// Fails if a quorum queue has a member on a node that is no longer in the cluster.
     CheckForQuorumQueuesWithLostMembers,
-    /// Fails if the loss of the node would leave a quorum queue without a majority.
+    /// Fails if the loss of the node would leave a replicated queue without a majority.
+    #[command(visible_alias = "check_if_node_is_mirror_sync_critical")]
     CheckIfNodeIsQuorumCritical,
     /// Fails if a named journal has no active node. Reports which node may activate and why the
     /// others are waiting.

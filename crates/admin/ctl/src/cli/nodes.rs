@@ -29,7 +29,9 @@ pub enum NodeCommand {
     ///
     /// Gives up after `--timeout` seconds (default 120).
     AwaitOnlineQuorumPlusOne,
-    /// Waits up to `--timeout` seconds (default 120) until all journal pairs are in sync.
+    /// Waits until all journal pairs are in sync, and then as `await_online_quorum_plus_one` does.
+    ///
+    /// Gives up on each after `--timeout` seconds (default 120).
     AwaitOnlineSynchronizedMirror,
     /// Rebalances the queue leaders, as is usual after an upgrade.
     PostUpgrade,

@@ -158,7 +158,7 @@ fn check_reports_queues_whose_settings_change() {
     let unique = json!({"messages": 0, "arguments": {"x-message-deduplication": true}});
     let queues = listing(&[
         ("gains", policy(json!([]))),
-        ("same", policy(json!({"ha-mode": "all", "queue-version": 2}))),
+        ("same", policy(json!({"queue-master-locator": "random", "queue-version": 2}))),
         ("unique", unique),
     ]);
     let objects = ["gains", "same", "unique"].map(|name| {
@@ -193,14 +193,14 @@ fn check_reports_changes_of_behaviour() {
         assert_eq!(changes_of(row, version, configured), "");
     }
     let unlimited = json!({"type": "quorum", "delivery_limit": "unlimited"});
-    let mirrored = json!({"effective_policy_definition": {"ha-mode": "all"}});
+    let located = json!({"effective_policy_definition": {"queue-master-locator": "random"}});
     for (row, version, expected) in [
         (&classic, (4, 2), "timeout changes from 30m (RabbitMQ's default) to none"),
         (&quorum, (4, 3), "timeout changes from 30m (RabbitMQ's default) to none"),
         (&timeout, (4, 3), "timeout changes from none to 5ms"),
         (&quorum, (4, 2), "basic.nack no longer counts"),
         (&unlimited, (3, 13), "gets a delivery limit of 20"),
-        (&mirrored, (3, 13), "ha-mode has no effect"),
+        (&located, (3, 13), "queue-master-locator has no effect"),
         (&with(json!({"x-max-unacked": 1})), (4, 3), "x-max-unacked takes effect"),
         (&with(json!({"x-max-length": 1, "x-max-priority": 2})), (4, 3), "lowest priority"),
     ] {

@@ -14,11 +14,14 @@ use admin_api::request::{Drain, JournalCopies, NodesExt as _, Revive, VerifyMemb
 use admin_api::stats_query::StatsQuery;
 use axum::http::StatusCode;
 use futures_util::{StreamExt as _, stream};
+use metadata::command::Command;
 use metadata::objects::journal::Journal;
 use metadata::objects::member::{Member, MemberStage};
 use metadata::objects::queue::{Location, Queue};
 use metadata::state::State;
 use model::id::NodeId;
+use model::id::QueueId;
+use model::version::V2;
 use tokio::time::Instant;
 
 use super::access::Access;
@@ -285,7 +288,8 @@ fn is_only_on(state: &State, queue: &Queue, nodes: &[NodeId]) -> bool {
 /// How often the rebalance lock is renewed while leaders are being transferred.
 const LOCK_RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Spreads quorum queue and stream leaders evenly over the nodes. One rebalance runs at a time.
+/// Spreads the leaders of replicated queues evenly over the nodes, which become their homes. One
+/// rebalance runs at a time.
 ///
 /// As in RabbitMQ, the response is empty; `?report=true` returns the leader count of each node.
 #[utoipa::path(post, path = "/rebalance/queues", params(("report" = Option<bool>, Query)),
@@ -297,6 +301,21 @@ async fn rebalance(cx: RequestContext) -> ApiResult {
     let result = rebalance_leaders(&cx, queues, token).await;
     cx.node.end_rebalance(token).await;
     result
+}
+
+/// Records the node to which the leader of each queue returns. Before the upgrade is finalised,
+/// leaders stay where they are.
+pub(super) async fn set_homes(
+    cx: &RequestContext,
+    mut homes: Vec<(QueueId, NodeId)>,
+) -> ApiResult<()> {
+    const MAX_HOMES_PER_COMMAND: usize = 500;
+    let is_new = |id, home| cx.state.queue_by_id(id).is_some_and(|queue| queue.home != home);
+    homes.retain(|&(id, home)| cx.state.version() >= V2 && is_new(id, home));
+    for chunk in homes.chunks(MAX_HOMES_PER_COMMAND) {
+        cx.submit(Command::SetHomes(chunk.to_vec())).await?;
+    }
+    Ok(())
 }
 
 async fn rebalance_leaders(cx: &RequestContext, queues: Vec<&Queue>, token: u64) -> ApiResult {
@@ -317,7 +336,9 @@ async fn rebalance_leaders(cx: &RequestContext, queues: Vec<&Queue>, token: u64)
     }
     let mut failed = 0;
     let mut renewed_at = Instant::now();
-    for (queue, to) in plan_transfers(&mut assignments, &running) {
+    let transfers = plan_transfers(&mut assignments, &running);
+    set_homes(cx, assignments.iter().map(|it| (it.queue.id, it.leader)).collect()).await?;
+    for (queue, to) in transfers {
         if renewed_at.elapsed() > LOCK_RENEWAL_INTERVAL {
             cx.node.renew_rebalance(token).await?;
             renewed_at = Instant::now();

@@ -1,17 +1,25 @@
 //! `/definitions`: export and import of metadata.
 //!
-//! An import adds and replaces objects but never deletes any. Queues, exchanges and bindings that
-//! already exist with different properties are left unchanged and reported, as are bindings with a
-//! missing endpoint. Names with the reserved `amq.` prefix, which other brokers may export, are
-//! skipped. Shovels that are invalid or unsupported are skipped and reported.
+//! An import adds and replaces objects but never deletes any. Objects that are unchanged are not
+//! submitted, so a repeated import continues where it stopped. It has these stages:
 //!
-//! Objects that are unchanged are not submitted, so a repeated import continues where it stopped.
+//! 1. `plan_import` turns the entries into commands, in the order of `SECTIONS`. It skips names with
+//!    the reserved `amq.` prefix, and shovels that are invalid or unsupported.
+//! 2. It then moves a queue with `precedes_policies` before the policies, and the shovels and lowered
+//!    limits behind everything else.
+//! 3. `submit_all` submits them, those of `find_atomic_range` as one command. `SkipRules` says after
+//!    which refusals it continues, for the dry run too.
+//!
+//! A new section needs its entry in `SECTIONS`, with `CLUSTER_SECTIONS` if it belongs to no virtual
+//! host, and the arms that the compiler asks for. It also needs the export, `dry_run::stored_object`,
+//! the keys of `identity` in the broker's `definitions/history.rs`, and `VHOST_SECTIONS` of `migrate`.
 
 mod arguments;
 pub(super) mod batch;
 mod dry_run;
 mod file;
 mod progress;
+mod skip_rules;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -29,6 +37,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use futures_util::future::BoxFuture;
 use memchr::memmem;
 use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers};
+use metadata::copies::is_mirroring_key;
 use metadata::limits::Limits;
 use metadata::object_name::ObjectName;
 use metadata::objects::Name;
@@ -37,6 +46,7 @@ use metadata::objects::parameter::GlobalParameter;
 use metadata::objects::policy::{ApplyTo, Policy};
 use metadata::refusal::RefusalKind;
 use metadata::state::State;
+use model::version::V2;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -44,6 +54,7 @@ use self::file::{
     BindingDefinition, ClusterDefinitions, Definitions, DefinitionsForm, ExchangeDefinition,
     PolicyDefinition, QueueDefinition, VhostDefinition,
 };
+use self::skip_rules::SkipRules;
 use super::access::Access;
 use super::context::RequestContext;
 use super::loss::Removal;
@@ -218,9 +229,9 @@ pub(super) fn extract_json(headers: &HeaderMap, bytes: Vec<u8>) -> ApiResult<Vec
         ));
     }
     let boundary = kind
-        .filter(|kind| kind.starts_with("multipart/form-data"))
-        .and_then(|kind| kind.split_once("boundary="))
-        .map(|(_, boundary)| boundary.trim_matches('"').to_owned());
+        .filter(|kind| kind.to_ascii_lowercase().starts_with("multipart/form-data"))
+        .and_then(|kind| kind.split(';').find_map(|it| it.trim().strip_prefix("boundary=")))
+        .map(|boundary| boundary.trim_matches('"').to_owned());
     let Some(boundary) = boundary else { return Ok(bytes) };
     // The file need not be UTF-8.
     let file = || {
@@ -322,7 +333,7 @@ impl ImportPlan {
             commands.insert(atomic.end, Command::Atomic(Vec::new()));
         }
         let (mut parts, mut draft, mut index) = (Vec::new(), None, 0_usize);
-        let dead_lettering = dead_lettering_vhosts(&node.state(), &commands[atomic.clone()]);
+        let rules = SkipRules::new(&node.state(), &commands, skips_invalid, has_reader);
         while let Some(command) = commands.get(index) {
             let is_atomic = matches!(command, Command::Atomic(_));
             let result = if atomic.contains(&index) {
@@ -342,19 +353,13 @@ impl ImportPlan {
             };
             index += result.as_ref().copied().unwrap_or(1);
             if let Err(refusal) = result {
-                let (object, reason) = (command.object_name(), refusal.text);
-                let tolerated = skipped_refusals(&node.state(), command, &dead_lettering);
-                // Without its topic permission, a user has all routing keys. One for an unknown
-                // user may be misspelt, so it is skipped only if the caller is told.
-                let is_limit = matches!(command, Command::PutTopicPermission(_));
-                let is_reported = has_reader && refusal.kind == RefusalKind::NotFound;
-                let may_skip = !is_atomic && (!is_limit || is_reported);
+                let (object, reason) = (name_command(command), refusal.text);
                 match refusal.kind {
                     RefusalKind::Unavailable => {
                         let reason = format!("the import stopped at {object}: {reason}");
                         return Err(ApiError::unavailable(reason + "; repeat it to continue"));
                     }
-                    kind if (skips_invalid && may_skip) || tolerated.contains(&kind) => {
+                    kind if rules.allow(&node.state(), command, kind) => {
                         skipped.push(skip(object, reason));
                     }
                     _ => return Err(ApiError::bad_request(format!("{object}: {reason}"))),
@@ -393,50 +398,6 @@ fn find_atomic_range(state: &State, commands: &[Command]) -> Range<usize> {
             || is_declaration(command)
     });
     start..last.unwrap_or(start) + 1
-}
-
-/// The virtual hosts in which the policies among `commands` may make queues dead-letter messages.
-fn dead_lettering_vhosts(state: &State, commands: &[Command]) -> BTreeSet<Name> {
-    let has_exchange = |policy: &Policy| policy.definition.contains_key("dead-letter-exchange");
-    let mut vhosts = BTreeMap::<&Name, bool>::new();
-    for command in commands {
-        if let Command::PutPolicy(it) | Command::PutOperatorPolicy(it) = command {
-            *vhosts.entry(&it.vhost).or_default() |= has_exchange(it);
-        }
-    }
-    vhosts.retain(|vhost, adds_exchange| {
-        *adds_exchange
-            || state.policies(vhost).any(has_exchange)
-            || state.queues(vhost).any(|it| it.arguments.contains_key("x-dead-letter-exchange"))
-    });
-    vhosts.into_keys().cloned().collect()
-}
-
-/// The refusals of `command` after which every import continues. In `dead_lettering` virtual hosts, any
-/// declaration may be part of a dead letter route, so only a queue that already exists is skipped.
-fn skipped_refusals(
-    state: &State,
-    command: &Command,
-    dead_lettering: &BTreeSet<Name>,
-) -> &'static [RefusalKind] {
-    match command {
-        Command::DeclareQueue(it)
-            if dead_lettering.contains(&it.vhost) && state.queue(&it.vhost, &it.name).is_none() =>
-        {
-            &[]
-        }
-        Command::DeclareExchange(DeclareExchange { vhost, .. })
-        | Command::Bind(Binding { vhost, .. })
-            if dead_lettering.contains(vhost) =>
-        {
-            &[]
-        }
-        _ if is_declaration(command) => &[RefusalKind::Precondition, RefusalKind::NotFound],
-        Command::PutParameter(_) => {
-            &[RefusalKind::Precondition, RefusalKind::NotFound, RefusalKind::LimitReached]
-        }
-        _ => &[],
-    }
 }
 
 /// The commands of an import that can make existing queues lose messages.
@@ -553,6 +514,19 @@ pub fn remove_skipped(body: &mut JsonObject, skipped: &[SkippedDefinition]) {
     }
 }
 
+/// Tells a binding from the others between the same ends.
+fn with_key(name: ObjectName, routing_key: &str) -> ObjectName {
+    ObjectName { label: format!("{} with key '{routing_key}'", name.label), ..name }
+}
+
+/// Names the object of a command as [`name_entry`] names its entry.
+fn name_command(command: &Command) -> ObjectName {
+    match command {
+        Command::Bind(binding) => with_key(command.object_name(), &binding.routing_key),
+        _ => command.object_name(),
+    }
+}
+
 /// Names an entry, which may be malformed.
 fn name_entry(section: Section, entry: &JsonObject, vhost: Option<&str>) -> ObjectName {
     let text = |key| text_field(entry, key).unwrap_or_default();
@@ -568,7 +542,8 @@ fn name_entry(section: Section, entry: &JsonObject, vhost: Option<&str>) -> Obje
         Section::Exchanges => ("exchange", text("name")),
         Section::Queues => ("queue", text("name")),
         Section::Bindings => {
-            return ObjectName::binding(&text("source"), &text("destination"), vhost.as_ref());
+            let name = ObjectName::binding(&text("source"), &text("destination"), vhost.as_ref());
+            return with_key(name, &text("routing_key"));
         }
     };
     ObjectName::new(kind, &name, vhost.as_ref())
@@ -625,7 +600,8 @@ fn add_entry(
         Section::Parameters => add_parameter(state, commands, entry, &vhost?, skipped)?,
         Section::Policies => {
             let policy = policies::parse(entry, &vhost?, &name?)?;
-            commands.extend(retain_supported(policy, "policy", skipped).map(Command::PutPolicy));
+            commands
+                .extend(retain_supported(state, policy, "policy", skipped).map(Command::PutPolicy));
         }
         Section::Exchanges => {
             commands.push(Command::DeclareExchange(parse_exchange(decode(entry)?, &vhost?, user)?));
@@ -712,7 +688,7 @@ fn add_parameter(
         }
         ("operator_policy", Value::Object(values)) => {
             let policy = policies::parse(values, vhost, &name)?;
-            let policy = retain_supported(policy, "operator policy", skipped);
+            let policy = retain_supported(state, policy, "operator policy", skipped);
             commands.extend(policy.map(Command::PutOperatorPolicy));
         }
         (SHOVEL, _) => match shovels::validate(&name, &value) {
@@ -735,11 +711,17 @@ fn add_parameter(
 
 /// Removes and reports the keys of RabbitMQ features that Leveret lacks. Returns `None` if no other
 /// key remains.
-fn retain_supported(mut policy: Policy, kind: &str, skipped: &mut Skipped) -> Option<Policy> {
+fn retain_supported(
+    state: &State,
+    mut policy: Policy,
+    kind: &str,
+    skipped: &mut Skipped,
+) -> Option<Policy> {
     let object = ObjectName::new(kind, &policy.name, Some(&policy.vhost));
     let was_empty = policy.definition.is_empty();
     // These keys keep a policy from quorum queues and streams, which must not get its other keys.
-    let is_classic_only = |key: &String| key.starts_with("ha-") || key == "queue-master-locator";
+    let is_premature = |key: &str| is_mirroring_key(key) && state.version() < V2;
+    let is_classic_only = |key: &String| is_premature(key) || key == "queue-master-locator";
     let serves_exchanges =
         policy.apply_to.covers_exchanges() && policy.definition.contains_key("alternate-exchange");
     if policy.definition.keys().any(is_classic_only)
@@ -749,7 +731,8 @@ fn retain_supported(mut policy: Policy, kind: &str, skipped: &mut Skipped) -> Op
         policy.apply_to = ApplyTo::ClassicQueues;
     }
     policy.definition.retain(|key, _| {
-        let found = skip_reason_of_policy_key(key);
+        let premature = is_premature(key).then_some("the upgrade has not been finalised");
+        let found = premature.or_else(|| skip_reason_of_policy_key(key));
         if let Some(reason) = found {
             let part = ObjectName { label: format!("{key} of {}", object.label), ..object.clone() };
             skipped.push(skip(part, reason));

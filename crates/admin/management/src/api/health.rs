@@ -48,6 +48,7 @@ pub(super) fn routes() -> Vec<Route> {
         Route::new(Access::Management, handler!(check_certificates)),
         Route::new(Access::Management, handler!(check_vhosts)),
         Route::new(Access::Management, handler!(check_quorum_critical)),
+        Route::new(Access::Management, handler!(check_mirror_critical)),
         Route::new(Access::Management, handler!(check_initial_sync)),
         Route::new(Access::Management, handler!(check_lost_members)),
         Route::new(Access::Management, handler!(check_leaders))
@@ -209,9 +210,16 @@ async fn check_cluster_size(State(api): State<Api>) -> ApiResponse {
     respond(HealthCheck { online: Some(1 + running), target: Some(1 + others.len()), ..check })
 }
 
+/// RabbitMQ 3's name for `node-is-quorum-critical`.
+#[utoipa::path(get, path = "/health/checks/node-is-mirror-sync-critical",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
+async fn check_mirror_critical(cx: RequestContext) -> ApiResponse {
+    check_quorum_critical(cx).await
+}
+
 /// Checks that this node can be stopped safely.
 ///
-/// Fails if that would leave a quorum queue or the metadata group without a majority, or a journal
+/// Fails if that would leave a replicated queue or the metadata group without a majority, or a journal
 /// pair without an eligible copy. Members that lag or whose disk is full or stalled do not count.
 #[utoipa::path(get, path = "/health/checks/node-is-quorum-critical",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]

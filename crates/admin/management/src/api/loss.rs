@@ -16,7 +16,7 @@ use admin_api::stats_query::StatsQuery;
 use admin_api::view::queue::{QueueState, QueueStats};
 use metadata::command::Command;
 use metadata::limits::Limits;
-use metadata::objects::queue::{Queue, QueueKind};
+use metadata::objects::queue::Queue;
 use metadata::state::State;
 use serde_json::Value;
 
@@ -118,10 +118,10 @@ fn check_identity(shown: &[u64], identity: [u64; 2]) -> ApiResult<()> {
     ))
 }
 
-/// The scope in which message IDs are unique: the ID of the queue and, because a classic queue can
-/// reuse the IDs of transient messages, the time at which a node began to serve it.
+/// The scope in which message IDs are unique: the ID of the queue and, because one without a Raft group
+/// can reuse the IDs of transient messages, the time at which a node began to serve it.
 async fn identify(cx: &RequestContext, queue: &Queue) -> [u64; 2] {
-    if queue.kind != QueueKind::Classic {
+    if queue.has_raft_group() {
         return [queue.id.0, 0];
     }
     let all = cx.cluster_stats(stats_query(&[queue])).await.queues;

@@ -306,8 +306,7 @@ async fn collect_facts(node: &dyn AdminApi, rates: &Rates) -> Facts {
     // A queue that was declared or deleted meanwhile would seem to lack members.
     let mut queues = Vec::new();
     for queue in state.all_queues().filter(|queue| before.queue_by_id(queue.id).is_some()) {
-        let target = if queue.has_raft_group() { node.target_size(&state, queue) } else { 0 };
-        queues.push((Arc::clone(queue), target));
+        queues.push((Arc::clone(queue), node.target_size(&state, queue)));
     }
     let stats = stats.unwrap_or_default();
     let throughput = queues.iter().filter_map(|(queue, _)| {

@@ -40,7 +40,7 @@ async fn status(cx: RequestContext) -> ApiResult {
     list::respond(reports.iter().map(to_row), &cx.query)
 }
 
-/// Transfers the leadership of a quorum queue to `node`.
+/// Transfers the leadership of a replicated queue to `node`, which becomes its home.
 #[utoipa::path(put, path = "/queues/quorum/{vhost}/{name}/leader", request_body = TargetNode,
     responses((status = 204)))]
 async fn transfer_leadership(cx: RequestContext) -> ApiResult {
@@ -48,6 +48,7 @@ async fn transfer_leadership(cx: RequestContext) -> ApiResult {
     let queue = find(&cx, vhost, name)?;
     let to = replicas::resolve_node(&cx, &cx.decode::<TargetNode>()?.node)?;
     cx.node.call_queue_server(queue.id, TransferLeadership { queue: queue.id, to }).await?;
+    super::cluster::set_homes(&cx, vec![(queue.id, to)]).await?;
     Ok(ApiResponse::NoContent)
 }
 
@@ -78,7 +79,7 @@ pub(super) fn find<'a>(cx: &'a RequestContext, vhost: &str, name: &str) -> ApiRe
         return Ok(queue);
     }
     let detail = format!(
-        "Queue '{name}' in virtual host '{vhost}' is a classic queue, which has no members"
+        "Queue '{name}' in virtual host '{vhost}' is a classic queue with one copy, which has no members"
     );
     Err(ApiError::bad_request("not a quorum queue").with_detail(detail))
 }

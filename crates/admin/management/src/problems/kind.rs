@@ -46,6 +46,8 @@ pub(crate) enum ProblemKind {
     QueueMemberDown,
     QueueMemberLagging,
     QueueBelowTarget,
+    QueueEmptied,
+    QueueUnreplicated,
     SetAsideStoreFull,
     MessagesSetAside,
     DeliveryLimitDiscards,
@@ -96,6 +98,7 @@ pub(super) struct KindDescription {
 }
 
 const QUORUM_STATUS: &str = "quorum_status --vhost={vhost} {name}";
+const LIST_COPIES: &str = "list_queues --vhost={vhost} name messages members";
 const RECONCILE_PLAN: &str = "reconcile plan --vhost={vhost} {name}";
 const QUEUE_SIZES: &str = "list_queues --vhost={vhost} name consumers messages message_bytes";
 const BLOCKED_GROUPS: &str = "list_groups --blocked --vhost={vhost} {name}";
@@ -145,6 +148,7 @@ impl ProblemKind {
             Self::JournalNotServed | Self::JournalOutOfSync => "journal-pairs.html",
             Self::JournalCopyBlocked => "journal-pairs.html#recover-manually",
             Self::QueueMemberLost | Self::QueueBelowTarget => "reconciliation.html",
+            Self::QueueEmptied | Self::QueueUnreplicated => "queue-types.html",
             Self::QueueWithoutConsumers | Self::ConsumersTooSlow | Self::ConsumerStuck => {
                 "problems.html#clear-a-backlog"
             }
@@ -444,6 +448,22 @@ impl ProblemKind {
                 "Check the plan. Start or add nodes if there are too few, and use grow_to_count if \
                  reconciliation is disabled. To accept the size, lower the target.",
                 RECONCILE_PLAN,
+            ),
+            Self::QueueEmptied => (
+                Warning,
+                Queue,
+                "All messages were lost in",
+                "Publish the messages again, or restore a backup. Give the queue copies, so that it \
+                 survives the next loss. This problem is reported for a day.",
+                LIST_COPIES,
+            ),
+            Self::QueueUnreplicated => (
+                Warning,
+                Queue,
+                "Only one copy of",
+                "Run three nodes that store queues, and finalise any upgrade. Two nodes and a witness \
+                 can use a journal pair. To accept one copy, set classic_queue.group_size to 1.",
+                LIST_COPIES,
             ),
             Self::QueueWithoutConsumers => (
                 Warning,

@@ -28,7 +28,7 @@ use model::id::QueueId;
 
 use super::backlog::{self, Throughput};
 use super::kind::ProblemKind;
-use super::{Findings, ProblemExample, discards, scheduling};
+use super::{Findings, ProblemExample, copies, discards, scheduling};
 use crate::journals::{JournalInfo, JournalMember};
 
 pub(super) const MINUTE_MS: u64 = 60_000;
@@ -54,7 +54,7 @@ pub(crate) struct Facts {
     /// Milliseconds since the Unix epoch.
     pub(crate) now_ms: u64,
     pub(crate) state: Arc<State>,
-    /// The queues to examine, each with its target size (0 for a classic queue).
+    /// The queues to examine, each with its target size.
     pub(crate) queues: Vec<(Arc<Queue>, u64)>,
     pub(crate) names: NodeNames,
     pub(crate) local: NodeStats,
@@ -467,6 +467,7 @@ fn check_queue(
     if queue.has_raft_group() {
         check_members(facts, queue, target, findings);
     }
+    copies::check(facts, queue, target, findings);
     if queue.delayed_exchange.is_some() {
         if let Some(detail) = overdue_messages(&info.stats, facts.now_ms) {
             let cause = "Messages of a delayed exchange are due, but their target queues have not \
@@ -642,7 +643,7 @@ fn check_members(facts: &Facts, queue: &Queue, target: u64, findings: &mut Findi
         let cause = format!(
             "The size is {}, and the target is {target}. {} nodes can host members.",
             queue.members.len(),
-            host_count(&facts.state)
+            facts.state.storing_node_count()
         );
         findings.add(ProblemKind::QueueBelowTarget, cause, object());
     }
@@ -650,11 +651,7 @@ fn check_members(facts: &Facts, queue: &Queue, target: u64, findings: &mut Findi
 
 /// The default target is three, which is no reason to report every queue of a single node.
 pub(super) fn is_below_target(state: &State, queue: &Queue, target: u64) -> bool {
-    (queue.members.len() as u64) < target && host_count(state) > 1
-}
-
-fn host_count(state: &State) -> usize {
-    state.nodes().filter(|node| node.can_host_queues()).count()
+    (queue.members.len() as u64) < target && state.storing_node_count() > 1
 }
 
 /// Describes the backlog of a queue that is in use but has no consumers.

@@ -29,6 +29,7 @@ fn member(queue: QueueId, role: RaftRole, term: u64) -> RaftMember {
         snapshot_index: 30,
         body_bytes: 0,
         log_bytes: 1000,
+        received_chunks: 0,
         hibernated: role == RaftRole::Follower,
         damaged: false,
         blocked: false,
@@ -44,6 +45,7 @@ fn leader_report(id: QueueId, term: u64, ready: u64) -> QueueReport {
         stats: QueueStats { ready, ..QueueStats::default() },
         voters: vec![LOCAL_ID, SECOND, THIRD],
         learners: Vec::new(),
+        catching_up: Vec::new(),
         consumers: Vec::new(),
     }
 }

@@ -213,7 +213,7 @@ async fn import_skips_reserved_names() {
     let response = api.post("definitions", exported).await;
     assert_eq!(response.status, 200, "{}", response.text);
     assert_eq!(response.json["skipped"].as_array().unwrap().len(), 1, "{}", response.text);
-    assert_eq!(response.json["skipped"][0]["object"], "binding amq.rabbitmq.log -> q");
+    assert_eq!(response.json["skipped"][0]["object"], "binding amq.rabbitmq.log -> q with key '#'");
     assert_eq!(api.get("queues").await.names(), ["q"]);
     assert_eq!(api.get("exchanges/%2F/amq.rabbitmq.log").await.status, 404);
     let bindings = api.get("queues/%2F/q/bindings").await.json;
@@ -434,7 +434,7 @@ async fn refused_object_ends_a_batch_but_keeps_what_precedes_it() {
     let response = api.post("definitions/%2F", definitions).await;
     let skipped = response.json["skipped"].as_array().unwrap().iter();
     let skipped: Value = skipped.map(|entry| entry["object"].clone()).collect();
-    assert_eq!(skipped, json!(["queue 'a'", "binding amq.direct -> missing"]));
+    assert_eq!(skipped, json!(["queue 'a'", "binding amq.direct -> missing with key ''"]));
     assert_eq!(api.get("queues").await.names(), ["a", "b"]);
     assert_eq!(api.node.state().bindings("/").count(), 1);
 }

@@ -327,6 +327,7 @@ impl FakeNode {
             stats: queue_stats(messages),
             voters: Vec::new(),
             learners: Vec::new(),
+            catching_up: Vec::new(),
             consumers: match find_queue(*id).map(|queue| &*queue.name) {
                 Some("queue") => inner.connections.iter().map(consumer).collect(),
                 _ => Vec::new(),
@@ -353,6 +354,7 @@ impl FakeNode {
                 })
                 .unwrap_or_default(),
             learners: Vec::new(),
+            catching_up: Vec::new(),
             consumers: Vec::new(),
         });
         let mut queues: Vec<QueueReport> = classic.map(queue).chain(leaders).collect();

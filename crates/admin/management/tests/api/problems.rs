@@ -58,6 +58,7 @@ pub(crate) fn add_running_member(api: &TestApi, queue: QueueId, role: RaftRole) 
         snapshot_index: 0,
         body_bytes: 0,
         log_bytes: 0,
+        received_chunks: 0,
         hibernated: true,
         damaged: false,
         blocked: false,
@@ -302,6 +303,7 @@ async fn delay_queue_may_have_a_backlog_without_consumers() {
         stats,
         voters: ALL.to_vec(),
         learners: Vec::new(),
+        catching_up: Vec::new(),
         consumers: Vec::new(),
     });
     api.node.add_node("leveret@b", leader);

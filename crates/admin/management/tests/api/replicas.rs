@@ -61,6 +61,7 @@ fn leader_status(queue: QueueId) -> RaftMember {
         snapshot_index,
         log_bytes,
         body_bytes: 0,
+        received_chunks: 0,
         hibernated: false,
         damaged: false,
         blocked: false,

@@ -11,7 +11,6 @@ use super::ErrorBody;
 /// Prefixes of the policy keys that an import skips, each with the reason.
 const UNSUPPORTED_POLICY_KEYS: &[(&str, &str)] = &[
     ("federation-", "federation is not supported"),
-    ("ha-", "classic queues are not mirrored; use quorum queues or a journal pair to replicate"),
     ("queue-master-locator", "use queue-leader-locator"),
     ("shards-per-node", "the sharding plugin is not supported"),
     ("routing-key", "the sharding plugin is not supported"),

@@ -99,6 +99,9 @@ pub struct NodeStats {
     /// The IDs of the quorum queues whose local member needs repair.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub damaged_queues: BTreeSet<u64>,
+    /// The IDs of the queues that this node has seen return empty after a wipe in the last day.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub emptied_queues: BTreeSet<u64>,
     /// The node has no peer, and a node that it dialled belongs to another cluster.
     pub cluster_mismatch: bool,
     /// AMQP logins.

@@ -21,6 +21,9 @@ pub struct RaftMember {
     pub log_bytes: u64,
     /// Approximate total size of the messages in the member's state.
     pub body_bytes: u64,
+    /// Grows while the member receives a snapshot, and is 0 otherwise.
+    #[serde(default, skip_serializing_if = "model::is_zero")]
+    pub received_chunks: u64,
     /// Whether the member is hibernating after a period without use.
     pub hibernated: bool,
     /// Whether the member has unreadable records or has stopped. Only set in the status of a single

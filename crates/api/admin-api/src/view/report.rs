@@ -50,16 +50,19 @@ pub struct NodeReport {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct QueueReport {
     pub id: QueueId,
-    /// The leader's Raft term; 0 for a classic queue.
+    /// The leader's Raft term; 0 without a Raft group.
     #[serde(default, skip_serializing_if = "model::is_zero")]
     pub term: u64,
     pub stats: QueueStats,
-    /// Empty for a classic queue.
+    /// Empty without a Raft group.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub voters: Vec<NodeId>,
-    /// Empty for a classic queue.
+    /// Empty without a Raft group.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub learners: Vec<NodeId>,
+    /// The members that have no vote yet, or that are far behind the leader.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub catching_up: Vec<NodeId>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub consumers: Vec<ConsumerReport>,
 }

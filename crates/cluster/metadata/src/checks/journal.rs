@@ -28,7 +28,7 @@ impl State {
         declare: &DeclareQueue,
         arguments: &FieldTable,
     ) -> Result<Option<Name>> {
-        if !requested_kind(arguments).capabilities().home_node {
+        if requested_kind(arguments) != QueueKind::Classic {
             return Ok(None);
         }
         let object = quoted::queue(&declare.vhost, &declare.name);

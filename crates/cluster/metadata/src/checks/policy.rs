@@ -13,7 +13,7 @@ use crate::pattern::Matcher;
 use crate::refusal::{Refusal, Result};
 use crate::scheduling::{self, Key};
 use crate::state::CompiledPolicy;
-use crate::{deduplication, interval, placement};
+use crate::{copies, deduplication, interval, placement};
 
 /// The values accepted for a policy key.
 #[derive(Clone, Copy)]
@@ -31,6 +31,8 @@ enum Constraint {
     OneOf(&'static [&'static str]),
     /// A number with a unit, such as `7D`.
     Age,
+    /// Checked together with another key.
+    Dependent,
 }
 
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
@@ -86,8 +88,18 @@ impl Setting {
     }
 }
 
+/// A key for the mirrored queues of RabbitMQ 3.
+const fn mirroring(
+    key: &'static str,
+    constraint: Constraint,
+    description: &'static str,
+) -> Setting {
+    setting(key, constraint, description).for_operators().not_quorum().not_stream()
+}
+
 const OVERFLOW_MODES: &[&str] = &["drop-head", "reject-publish", "reject-publish-dlx"];
 const DEAD_LETTER_STRATEGIES: &[&str] = &["at-most-once", "at-least-once"];
+const PROMOTION_MODES: &[&str] = &["always", "when-synced"];
 const RETRY_TYPES: &[&str] = &["all", "failed", "returned", "disabled"];
 const RETRY_TYPE_DESCRIPTION: &str =
     "delayed retry type. Must be one of: all, failed, returned, disabled";
@@ -142,6 +154,13 @@ const SETTINGS: &[Setting] = &[
     setting("deduplication-header", HeaderName, "deduplication header name").not_classic(),
     setting(SHORTAGE_ACTION_KEY, OneOf(&["wait", "reject-publish"]), "shortage action")
         .for_operators(),
+    mirroring(copies::MODE_KEY, OneOf(&["all", "exactly", "nodes"]), "ha-mode value"),
+    mirroring(copies::PARAMS_KEY, Constraint::Dependent, "ha-params value"),
+    // These have no effect: members always catch up, and only one that has caught up can lead.
+    mirroring("ha-sync-mode", OneOf(&["automatic", "manual"]), "ha-sync-mode value"),
+    mirroring("ha-sync-batch-size", Positive, "ha-sync-batch-size value"),
+    mirroring("ha-promote-on-shutdown", OneOf(PROMOTION_MODES), "ha-promote-on-shutdown value"),
+    mirroring("ha-promote-on-failure", OneOf(PROMOTION_MODES), "ha-promote-on-failure value"),
     setting("x-journal", Text, "journal name").not_quorum().not_stream(),
 ];
 
@@ -209,11 +228,11 @@ fn check_definition(definition: &Map<String, Value>, operator: bool) -> Result<(
         }
     }
     if unknown.is_empty() {
-        return check_retry(definition).and(scheduling::check_policy(definition));
+        check_retry(definition)?;
+        copies::check_policy(definition)?;
+        return scheduling::check_policy(definition);
     }
-    let is_mirrored = definition.keys().any(|key| key.starts_with("ha-"));
-    let advice = if is_mirrored { "; use quorum queues instead of mirrored ones" } else { "" };
-    Err(format!("[{}] are not recognised policy settings{advice}", unknown.join(",")))
+    Err(format!("[{}] are not recognised policy settings", unknown.join(",")))
 }
 
 /// Checks the dependencies between the `delayed-retry-*` keys.
@@ -241,6 +260,7 @@ fn satisfies(constraint: Constraint, value: &Value) -> bool {
         AtLeast(min) => value.as_i64().is_some_and(|value| value >= min),
         Positive => value.as_i64().is_some_and(|value| value > 0),
         UpTo(max) => value.as_i64().is_some_and(|value| (1..=max).contains(&value)),
+        Constraint::Dependent => true,
         Boolean => value.is_boolean(),
         Integer => value.is_i64() || value.is_u64(),
         // Limit the length, because every matching queue stores a copy.

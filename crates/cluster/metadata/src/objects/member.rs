@@ -1,4 +1,4 @@
-//! The metadata record of a quorum queue member.
+//! The metadata record of a member of a queue's Raft group.
 //!
 //! ```text
 //!  declared                  Initial ───┐  has the log             data lost
@@ -15,7 +15,7 @@
 use model::id::{KeyspaceId, NodeId, QueueId};
 use serde::{Deserialize, Serialize};
 
-/// A member of a quorum queue's Raft group.
+/// A member of a queue's Raft group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     pub node: NodeId,
@@ -62,7 +62,7 @@ impl Member {
         Self { stage: MemberStage::Initial, ..Self::unstarted(queue.into(), node) }
     }
 
-    /// Creates a member that is added later, or is one of the [late members](crate::placement::late_members).
+    /// Creates a member that is added later, or whose node was down when the queue was declared.
     pub fn unstarted(keyspace: KeyspaceId, node: NodeId) -> Self {
         let stage = MemberStage::Unstarted;
         Self { node, keyspace, stage, group: 0, replaces: None, is_addition: false }

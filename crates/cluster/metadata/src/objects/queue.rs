@@ -29,13 +29,13 @@ pub struct Queue {
     pub arguments: FieldTable,
     /// The declaring user.
     pub user_who_performed_action: Name,
-    /// The home node of a classic queue.
+    /// The node that serves a queue without a Raft group. The leader of a group returns to it.
     #[serde(default = "ids::no_node", skip_serializing_if = "ids::is_no_node")]
     pub home: NodeId,
     /// The named journal that stores a classic queue. The journal's active node is the home node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub journal: Option<Name>,
-    /// The members of a quorum queue or stream, initial leader first.
+    /// The members of the Raft group, initial leader first. Empty for a classic queue without one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<Member>,
     /// Set for a delay queue: the exchange whose pending messages it stores.
@@ -89,7 +89,7 @@ impl Queue {
     /// Where the messages are stored.
     pub fn location(&self) -> Location<'_> {
         match &self.journal {
-            _ if self.kind.capabilities().raft_group => Location::RaftGroup,
+            _ if self.kind != QueueKind::Classic || !self.members.is_empty() => Location::RaftGroup,
             Some(journal) => Location::Pair(journal),
             None => Location::Node(self.home),
         }
@@ -111,7 +111,7 @@ impl Queue {
         matches!(self.location(), Location::Pair(_))
     }
 
-    /// Whether the queue has members, a leader and a log, as quorum queues and streams do.
+    /// Whether the queue has members, a leader and a log.
     pub fn has_raft_group(&self) -> bool {
         self.location() == Location::RaftGroup
     }
@@ -131,14 +131,11 @@ impl Queue {
         crate::arguments::boolean(&self.arguments, "x-single-active-consumer").unwrap_or(false)
     }
 
-    /// Returns the queue's keyspace on `node`, or `None` if a quorum queue has no member
-    /// there.
+    /// Returns the queue's keyspace on `node`, or `None` if its Raft group has no member there.
     pub fn keyspace(&self, node: NodeId) -> Option<KeyspaceId> {
-        match self.kind {
-            QueueKind::Classic => Some(self.id.into()),
-            QueueKind::Quorum | QueueKind::Stream => {
-                self.member(node).map(|member| member.keyspace)
-            }
+        match self.location() {
+            Location::Node(_) | Location::Pair(_) => Some(self.id.into()),
+            Location::RaftGroup => self.member(node).map(|member| member.keyspace),
         }
     }
 }
@@ -172,7 +169,7 @@ pub enum Location<'a> {
 #[strum(serialize_all = "snake_case")]
 #[display("{}", self.as_str())]
 pub enum QueueKind {
-    /// Served by a single home node.
+    /// Stored on one node, in a journal pair or in a Raft group.
     Classic,
     /// Replicated by a Raft group.
     Quorum,
@@ -185,10 +182,6 @@ pub enum QueueKind {
 #[derive(Debug, Clone, Copy)]
 #[expect(clippy::struct_excessive_bools, reason = "a table of independent properties")]
 pub struct Capabilities {
-    /// Served by one node at a time: the home node, or the active node of a named journal.
-    pub home_node: bool,
-    /// Replicated by its own Raft group, and therefore has members.
-    pub raft_group: bool,
     /// May be non-durable, exclusive or auto-delete.
     pub temporary: bool,
     /// Supports `x-max-priority`.
@@ -212,8 +205,6 @@ impl QueueKind {
     pub const fn capabilities(self) -> Capabilities {
         match self {
             Self::Classic => Capabilities {
-                home_node: true,
-                raft_group: false,
                 temporary: true,
                 max_priority: true,
                 linear_retry: false,
@@ -224,8 +215,6 @@ impl QueueKind {
                 destructive_reads: true,
             },
             Self::Quorum => Capabilities {
-                home_node: false,
-                raft_group: true,
                 temporary: false,
                 max_priority: false,
                 linear_retry: true,
@@ -236,8 +225,6 @@ impl QueueKind {
                 destructive_reads: true,
             },
             Self::Stream => Capabilities {
-                home_node: false,
-                raft_group: true,
                 temporary: false,
                 max_priority: false,
                 linear_retry: false,

@@ -133,7 +133,7 @@ impl State {
         let mut ids = BTreeSet::new();
         for queue in &queues {
             let (vhost, queue_name) = (&queue.vhost, &queue.name);
-            if !queue.kind.capabilities().home_node
+            if queue.has_raft_group()
                 || !queue.durable
                 || queue.exclusive_owner.is_some()
                 || queue.id < Self::FIRST_QUEUE_ID

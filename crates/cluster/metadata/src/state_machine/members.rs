@@ -1,8 +1,9 @@
-//! Changes to the recorded members of quorum queues.
+//! Changes to the recorded members of Raft groups, and to their home nodes.
 
 use std::sync::Arc;
 
 use model::id::{KeyspaceId, NodeId, QueueId};
+use model::version::V2;
 
 use crate::command::MemberRef;
 use crate::objects::member::{Member, MemberStage};
@@ -25,7 +26,7 @@ impl State {
         let queue = self.queue_by_id(id).cloned();
         let queue = queue.ok_or_else(|| Refusal::not_found(format!("no {id}")))?;
         if !queue.has_raft_group() {
-            return Err(Refusal::precondition("only quorum queues and streams have members"));
+            return Err(Refusal::precondition("the queue is not replicated, and has no members"));
         }
         let host = self.require_node(node)?;
         if host.lost {
@@ -59,6 +60,11 @@ impl State {
         self.last_queue_id += 1;
         out.put_record(Record::LastQueue(QueueId(self.last_queue_id)));
         let mut changed = Queue::clone(&queue);
+        let is_new_home = replaces == Some(queue.home)
+            || self.node(queue.home).is_some_and(|home| home.name == host.name);
+        if is_new_home && self.version() >= V2 {
+            changed.home = node;
+        }
         changed.members.retain(|member| member.node != node);
         // All members have the same group address.
         let group = queue.members.first().map_or(0, |member| member.group);
@@ -135,6 +141,10 @@ impl State {
         }
         let mut changed = Queue::clone(queue);
         changed.members.retain(|candidate| !matches_ref(candidate, &member_ref));
+        // Without members, a classic queue would seem to be stored on its home node.
+        if changed.location() != queue.location() {
+            return;
+        }
         end_bootstrap(&mut changed);
         out.deleted = true;
         self.change_members(changed, out);
@@ -149,6 +159,24 @@ impl State {
         if members.any(|candidate| matches_ref(candidate, &member_ref) && is_new(candidate)) {
             self.remove_member(member_ref, out);
         }
+    }
+
+    pub(super) fn set_homes(&mut self, homes: &[(QueueId, NodeId)], out: &mut Outcome) {
+        for &(id, home) in homes {
+            let queue = self.queue_by_id(id).filter(|it| it.has_raft_group() && it.home != home);
+            if let Some(queue) = queue.map(|queue| Arc::new(Queue { home, ..Queue::clone(queue) }))
+            {
+                out.put_record(Record::Queue(&queue));
+                self.replace_queue(queue);
+            }
+        }
+    }
+
+    /// Cluster version 1 records the declaring node as the home of a group. A return to it would undo
+    /// every rebalancing.
+    pub(super) fn clear_homes(&mut self, out: &mut Outcome) {
+        let homes: Vec<_> = self.all_queues().map(|queue| (queue.id, NodeId(0))).collect();
+        self.set_homes(&homes, out);
     }
 
     fn change_members(&mut self, mut queue: Queue, out: &mut Outcome) -> Arc<Queue> {
@@ -413,7 +441,7 @@ mod tests {
         add_named_node(&mut state, 33, "n3", NodeRole::Full);
         for (queue, node, expected) in [
             (QueueId(999), 1, "no queue#999"),
-            (classic.id, 1, "only quorum queues"),
+            (classic.id, 1, "not replicated"),
             (id, 77, "no node"),
             (id, 3, "was replaced"),
             (id, 4, "cannot host queues"),

@@ -3,10 +3,12 @@
 use std::sync::Arc;
 
 use model::id::NodeId;
+use model::version::V2;
 
 use crate::command::PutNode;
 use crate::objects::node::Node;
 use crate::objects::queue::Queue;
+use crate::objects::queue::QueueKind;
 use crate::outcome::Outcome;
 use crate::refusal::{Refusal, Result};
 use crate::state::State;
@@ -123,6 +125,9 @@ impl State {
             out.put_record(Record::Version(version));
             // Effective settings depend on the version.
             out.queues_changed.extend(self.all_queues().map(|queue| queue.id));
+            if version == V2 {
+                self.clear_homes(out);
+            }
         }
         Ok(())
     }
@@ -135,7 +140,10 @@ impl State {
             if can_host {
                 self.reassign_copies(old, id, out);
             }
-            let queues = self.all_queues().filter(|queue| queue.is_local_to(old));
+            let queues = self.all_queues().filter(|queue| {
+                queue.is_local_to(old)
+                    || (queue.kind == QueueKind::Classic && queue.nodes().eq([old]))
+            });
             for queue in queues.map(|queue| queue.id).collect::<Vec<_>>() {
                 self.recreate_queue(queue, id, out);
             }

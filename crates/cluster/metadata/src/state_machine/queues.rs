@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use model::id::{ConnectionId, NodeId, QueueId};
+use model::version::V2;
 
 use crate::checks::arguments as queue_arguments;
 use crate::command::DeclareQueue;
@@ -38,23 +39,23 @@ impl State {
         let journal = self.resolve_journal(&declare, &arguments)?;
         let journal_home =
             journal.as_deref().and_then(|name| self.journal(name)).map(|record| record.home());
-        let members = match kind {
-            QueueKind::Classic => Vec::new(),
+        let member = |node: &NodeId| {
+            if declare.offline_members.contains(node) {
+                Member::unstarted(id.into(), *node)
+            } else {
+                Member::initial(id, *node)
+            }
+        };
+        let members: Vec<Member> = match kind {
+            QueueKind::Classic if journal.is_some() || !self.may_start_in_group(&declare) => {
+                Vec::new()
+            }
             QueueKind::Quorum | QueueKind::Stream if declare.members.is_empty() => {
                 vec![Member::initial(id, declare.home)]
             }
-            QueueKind::Quorum | QueueKind::Stream => {
-                let offline_members = declare.offline_members;
-                let member = |node: NodeId| {
-                    if offline_members.contains(&node) {
-                        Member::unstarted(id.into(), node)
-                    } else {
-                        Member::initial(id, node)
-                    }
-                };
-                declare.members.into_iter().map(member).collect()
-            }
+            _ => declare.members.iter().map(member).collect(),
         };
+        let initial_leader = members.first().filter(|_| self.version() >= V2).map(|it| it.node);
         let queue = Arc::new(Queue {
             id,
             vhost: declare.vhost,
@@ -65,7 +66,7 @@ impl State {
             exclusive_owner: declare.exclusive_owner,
             arguments,
             user_who_performed_action: declare.user,
-            home: journal_home.unwrap_or(declare.home),
+            home: journal_home.or(initial_leader).unwrap_or(declare.home),
             journal,
             members,
             delayed_exchange,
@@ -87,7 +88,8 @@ impl State {
         let destination = Destination::Queue(Arc::clone(&old.name));
         let bindings: Vec<_> = self.bindings_to(&old.vhost, &destination).cloned().collect();
         let id = QueueId(self.last_queue_id + 1);
-        let members = old.has_raft_group().then(|| Member::initial(id, home)).into_iter().collect();
+        let needs_group = old.kind != QueueKind::Classic;
+        let members = needs_group.then(|| Member::initial(id, home)).into_iter().collect();
         let mut arguments = old.arguments.inner().clone();
         arguments.remove("x-journal");
         let (arguments, journal) = (arguments.into(), None);

@@ -158,8 +158,13 @@ fn initial_cluster_size_sets_the_number_of_members() {
     let mut with_policy = state.clone();
     with_policy.apply(regular(json!({"initial-cluster-size": 5}))).unwrap();
     let count = |state, arguments: &FieldTable| {
-        let defaults = placement::Defaults { group_size: 3, locator: placement::Locator::Balanced };
-        placement::choose_members(state, NodeId(1), "/", "s", arguments, defaults, |_| true).len()
+        let locator = placement::Locator::Balanced;
+        let defaults = placement::Defaults { group_size: 3, classic_group_size: 1, locator };
+        let mut declare = DeclareQueue { arguments: arguments.clone(), ..queue("s") };
+        placement::place(state, NodeId(1), &mut declare, defaults, |_| {
+            placement::Condition::Healthy
+        });
+        declare.members.len()
     };
     let single = stream([("x-initial-cluster-size", integer(1))]).arguments;
     assert_eq!(count(&state, &stream([]).arguments), 3);

@@ -105,12 +105,12 @@ impl Views {
     pub(super) fn into_report(self, node: &Node, query: &StatsQuery) -> NodeReport {
         let Self { mut queues, queue_sums, connections, channels } = self;
         let leaderless = queues.extract_if(.., |view| is_leaderless(view));
-        let leaderless = leaderless.map(|view| queue_report(view, query)).collect();
+        let leaderless = leaderless.map(|view| queue_report(node, view, query)).collect();
         let totals = views::counters(node);
         let traffic = &node.totals.traffic;
         NodeReport {
             id: node.cluster.local.node,
-            queues: queues.into_iter().map(|view| queue_report(view, query)).collect(),
+            queues: queues.into_iter().map(|view| queue_report(node, view, query)).collect(),
             leaderless,
             queue_sums,
             members: member_reports(node, query),
@@ -145,7 +145,7 @@ fn is_leaderless(view: &QueueView) -> bool {
     view.is_leaderless && view.term.is_none()
 }
 
-fn queue_report(view: QueueView, query: &StatsQuery) -> QueueReport {
+fn queue_report(node: &Node, view: QueueView, query: &StatsQuery) -> QueueReport {
     let selected = view.consumers.iter().enumerate().filter(|(_, consumer)| {
         query.consumers || consumer.exclusive || view.active_consumer == Some(consumer.id)
     });
@@ -154,9 +154,21 @@ fn queue_report(view: QueueView, query: &StatsQuery) -> QueueReport {
         term: view.term.unwrap_or(0),
         stats: views::queue_stats(&view),
         consumers: selected.map(|(index, _)| consumer_report(&view, index)).collect(),
+        catching_up: view.term.map(|_| catching_up(node, view.id)).unwrap_or_default(),
         voters: view.voters,
         learners: view.learners,
     }
+}
+
+/// The members of a queue that this node leads which add nothing to its safety yet.
+fn catching_up(node: &Node, queue: QueueId) -> Vec<NodeId> {
+    // A follower of a busy queue is always a few entries behind.
+    const MAX_LAG: u64 = 16;
+    let Some(status) = node.cluster.host.status(GroupId::from(queue)) else { return Vec::new() };
+    let behind = status.members.iter().filter(|member| {
+        !member.is_voter || Some(member.matched.unwrap_or(0) + MAX_LAG) < status.committed
+    });
+    behind.map(|member| member.node).collect()
 }
 
 fn consumer_report(queue: &QueueView, index: usize) -> ConsumerReport {
@@ -240,6 +252,7 @@ pub(super) fn local_raft_member(node: &Node, queue: QueueId) -> Option<RaftMembe
         snapshot_index: 0,
         log_bytes: 0,
         body_bytes: 0,
+        received_chunks: 0,
         hibernated: false,
         damaged: false,
         blocked: false,
@@ -291,6 +304,7 @@ fn raft_member(local_id: NodeId, queue: QueueId, status: &GroupStatus) -> RaftMe
         snapshot_index: status.snapshot.unwrap_or(0),
         log_bytes: status.log_bytes,
         body_bytes: status.body_bytes,
+        received_chunks: status.received_chunks,
         hibernated: status.is_hibernating,
         damaged: false,
         blocked: false,

@@ -409,6 +409,7 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
         journal_loss: node.journal_loss.borrow().clone(),
         journal_stalled: node.journal.is_stalled(),
         damaged_queues: damaged_queues(node),
+        emptied_queues: node.totals.emptied.recent(),
         cluster_mismatch: node.cluster.is_foreign(),
         auth,
         http_auth,

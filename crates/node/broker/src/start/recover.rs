@@ -26,7 +26,7 @@ use journal::handle::JournalHandle;
 use metadata::command::{Command, MemberRef, PutNode};
 use metadata::coordination::CoordinationCommand;
 use metadata::objects::node::Node;
-use metadata::objects::queue::{Queue, QueueKind};
+use metadata::objects::queue::{Location, Queue, QueueKind};
 use metadata::state::State;
 use metadata::store::MemoryStore;
 use model::id::{KeyspaceId, NodeId, QueueId, Seq};
@@ -279,18 +279,18 @@ impl RecoveryPlan {
             state.nodes().filter(|node| node.id != local_id).map(Arc::clone).collect();
         let mut plan = Self { forgotten_nodes, ..Self::default() };
         for queue in state.all_queues() {
-            match queue.kind {
-                QueueKind::Quorum | QueueKind::Stream => match usable(queue.id) {
+            match queue.location() {
+                Location::RaftGroup => match usable(queue.id) {
                     Ok(()) => plan.kept.push(Arc::clone(queue)),
                     Err(reason) => plan.lost.push((Arc::clone(queue), reason)),
                 },
-                QueueKind::Classic if is_remote(state, queue, local_id) => {
+                Location::Node(_) | Location::Pair(_) if is_remote(state, queue, local_id) => {
                     let home = state.node(queue.home);
                     let home =
                         home.map_or_else(|| queue.home.to_string(), |node| node.name.to_string());
                     plan.lost.push((Arc::clone(queue), format!("hosted on node '{home}'")));
                 }
-                QueueKind::Classic => {}
+                Location::Node(_) | Location::Pair(_) => {}
             }
         }
         plan

@@ -68,8 +68,9 @@ impl MetadataObserver for MetadataFanout {
             counters.queues_deleted += u64::from(is_leader);
             if is_live
                 && state.node(queue.home).is_some_and(|home| home.lost)
-                && state.queue(&queue.vhost, &queue.name).is_some()
+                && let Some(successor) = state.queue(&queue.vhost, &queue.name)
             {
+                self.totals.emptied.record(successor.id);
                 tracing::warn!(
                     vhost = %queue.vhost, queue = %queue.name, node = %state.node_name(queue.home),
                     "the home node of a classic queue rejoined without its data; the queue is empty"

@@ -145,6 +145,7 @@ static RULES: Rules = &[
     ("default_queue_type", Convert("default_queue_type", convert::queue_type)),
     ("queue_leader_locator", Convert("queue_leader_locator", convert::locator)),
     ("queue_master_locator", Ignored("use queue_leader_locator")),
+    ("classic_queue.group_size", Copy("classic_queue.group_size")),
     ("quorum_queue.initial_cluster_size", Copy("quorum_queue.initial_group_size")),
     ("quorum_queue.property_equivalence.*", Ignored("a declaration must match the existing queue")),
     ("raft.data_dir erlang.ra.data_dir erlang.osiris.data_dir erlang.mnesia.dir", Refused("set data_dir, which holds all data")),

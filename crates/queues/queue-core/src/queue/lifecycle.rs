@@ -24,6 +24,12 @@ impl Queue {
         (next != NEVER).then_some(next)
     }
 
+    /// Whether this is an auto-delete queue whose last consumer has gone. Unlike
+    /// [`Effect::LastConsumerGone`], this lasts, so that a new leader can act on it.
+    pub fn is_abandoned(&self) -> bool {
+        self.settings.auto_delete && self.consumers.have_all_left()
+    }
+
     pub(super) fn purge(&mut self, effects: &mut Vec<Effect>) -> Reply {
         let count = self.ready.len() + self.delayed.len();
         self.on_cleared(Exit::Purged, count, &[Stage::Ready, Stage::Delayed]);

@@ -1,4 +1,5 @@
-//! Keeps only the head and the tail of a classic queue's backlog in memory.
+//! Keeps only the head and the tail of a backlog in memory, if the driver asks for that. A Raft
+//! group does not, because its members must agree on every transition.
 //!
 //! The journal has the metadata of each stored message, so the middle of a backlog is reduced to
 //! [`Page`]s. The driver calls [`Queue::page_out`] as messages become durable, and loads the pages
@@ -19,9 +20,6 @@ use crate::message::Message;
 use crate::meta::MessageMeta;
 use crate::ready::backlog::Backlog;
 use crate::settings::Settings;
-
-/// The default of [`Queue::set_resident_messages`].
-pub const DEFAULT_RESIDENT_MESSAGES: usize = 1024;
 
 /// How much of the head is loaded, as a multiple of the resident messages.
 const READ_AHEAD: usize = 2;
@@ -49,10 +47,10 @@ impl Page {
 }
 
 impl Queue {
-    /// Sets how many messages at the head of each priority stay in memory. Has no effect on a quorum
-    /// queue, whose members must all decide alike without waiting for their disks.
+    /// Sets how many messages at the head of each priority stay in memory. Until this is called,
+    /// the queue pages nothing out.
     pub fn set_resident_messages(&mut self, count: usize) {
-        self.ready.resident = self.ready.resident.map(|_| count.max(1));
+        self.ready.resident = Some(count.max(1));
     }
 
     /// Dropping waits for pages while publishes continue. With priorities, it could then take new

@@ -64,6 +64,7 @@ impl Replica {
             }
             self.execute_outputs(cx, spec, &mut outputs);
             self.outputs = outputs;
+            self.request_auto_delete(cx, spec.id);
         }
         // An empty submission returns an LSN that covers all applied entries.
         let lsn = cx.journal.submit(Vec::new());

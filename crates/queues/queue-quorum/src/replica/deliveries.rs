@@ -4,19 +4,15 @@
 //! state machine may release that message meanwhile, such as one for a consumer that acknowledges
 //! nothing. Its record is then kept until the event has been sent or dropped.
 //!
-//! Only quorum queues deliver this way. The consumers of a stream read for themselves
-//! (`crate::stream`), and classic queues have `delivery.rs` in `queue-classic`.
+//! The consumers of a stream read for themselves instead (`crate::stream`).
 
 use std::collections::{BTreeSet, VecDeque};
 
-use amq_protocol_types::AMQPValue;
 use model::id::{ConsumerId, Seq};
 use model::message::Message;
 use model::sequencing::NodeBoot;
-use queue_shard::cc_bcc;
 use queue_shard::command::Settlement;
 use queue_shard::context::ShardContext;
-use queue_shard::dead_letter::with_header;
 use queue_shard::rpc::command::{QueueCommand, SeqRange};
 use queue_shard::rpc::response::{QueueEvent, Reply};
 use queue_shard::spec::QueueSpec;
@@ -179,17 +175,10 @@ impl Replica {
         redelivered: bool,
         failures: u32,
     ) -> Message {
-        let mut message = cc_bcc::strip_bcc(message);
-        if redelivered && let Some(queue) = self.machine.queue() {
-            let acquired = queue.acquired_count(holder, seq);
-            for (name, count) in [("x-acquired-count", acquired), ("x-delivery-count", failures)] {
-                if count > 0 {
-                    let count = AMQPValue::LongLongInt(count.into());
-                    message = with_header(&message, name, count);
-                }
-            }
-        }
-        message
+        let Some(queue) = self.machine.queue() else { return message };
+        let (acquired, failures) =
+            if redelivered { (queue.acquired_count(holder, seq), failures) } else { (0, 0) };
+        queue_shard::delivery::prepare(message, queue.settings(), acquired, failures)
     }
 
     /// Drops and requeues the queued deliveries of a removed consumer, except those it may already

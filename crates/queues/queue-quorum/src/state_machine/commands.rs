@@ -38,7 +38,7 @@ impl QueueStateMachine {
                     self.store.cancel(cx, &spec);
                 }
                 cx.outputs.push(Output::Unsubscribed { consumer, previous });
-                cx.reply(Reply::Cancelled(false));
+                cx.reply(Reply::Cancelled(self.queue().is_some_and(Queue::is_abandoned)));
             }
             QueueCommand::Move(_) | QueueCommand::Offsets(_) if self.is_deleted => {
                 cx.reply(Reply::Empty);
@@ -67,7 +67,7 @@ impl QueueStateMachine {
                     cx.reply(Reply::Lost);
                 }
             }
-            // The last two are sent only to classic queues.
+            // The last two are sent only to queues without a Raft group.
             QueueCommand::Noop | QueueCommand::SettleFetched { .. } | QueueCommand::Skipped => {}
             QueueCommand::Configure(settings) => {
                 // The leader encoded the settings in a version that all members support.
@@ -164,6 +164,7 @@ impl QueueStateMachine {
             cx.outputs.push(Output::Duplicate(publish.message));
             return cx.outputs.push(Output::Dropped { seq });
         }
+        let is_forwarded = publish.is_forwarded;
         match self.store.publish(cx, seq, publish) {
             Published::Stored => {
                 self.stats.enqueued += 1;
@@ -177,6 +178,9 @@ impl QueueStateMachine {
                 cx.outputs.push(Output::Dropped { seq });
                 self.refuse_publish(cx);
             }
+            // Every retry by its source would add a copy.
+            Published::DeadLettered if is_forwarded => {}
+            Published::DeadLettered => self.refuse_publish(cx),
         }
     }
 

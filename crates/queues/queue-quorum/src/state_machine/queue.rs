@@ -1,4 +1,4 @@
-//! The store of a quorum queue: `queue-core`, and the connections that hold its unsettled messages.
+//! The store of a quorum or classic queue: `queue-core`, and the connections that hold its unsettled messages.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -236,14 +236,17 @@ impl MessageStore for QueueStore {
 
     fn publish(&mut self, cx: &mut Context<'_>, seq: Seq, publish: PublishedMessage) -> Published {
         let enqueue = publish.admission.command(new_message(&self.queue, seq, &publish));
-        let result = if self.queue.apply(cx.now, enqueue, &mut self.effects) == CoreReply::Rejected
-        {
-            Published::Refused
-        } else {
-            // Must precede the effect that delivers the message.
-            cx.outputs.push(Output::Stored { seq, publish });
-            Published::Stored
+        let result = match self.queue.apply(cx.now, enqueue, &mut self.effects) {
+            CoreReply::Rejected if self.queue.dead_letter_reason(seq).is_none() => {
+                Published::Refused
+            }
+            CoreReply::Rejected => Published::DeadLettered,
+            _ => Published::Stored,
         };
+        if result != Published::Refused {
+            // Must precede the effect that delivers or forwards the message.
+            cx.outputs.push(Output::Stored { seq, publish });
+        }
         self.emit_effects(cx);
         result
     }
@@ -293,6 +296,10 @@ impl MessageStore for QueueStore {
         conditions: DeleteConditions,
         _: &[ConsumerId],
     ) -> DeleteResult {
+        // The group ends with the queue, so an automatic deletion waits for the dead letters.
+        if conditions.unused && self.queue.is_abandoned() && self.queue.dead_letter_count() > 0 {
+            return DeleteResult::InUse;
+        }
         let delete = Command::Delete {
             if_unused: conditions.unused,
             if_empty: conditions.empty.tolerance(),
@@ -345,7 +352,7 @@ impl MessageStore for QueueStore {
     }
 
     fn subscribe(&mut self, cx: &mut Context<'_>, spec: &ConsumerSpec) -> ConsumeResult {
-        let subscription = spec.to_subscription(spec.acks == AckMode::Untracked, spec.window);
+        let subscription = spec.to_subscription(self.queue.settings().semantics, spec.window);
         match self.run(cx, Command::Consume(subscription)) {
             CoreReply::ExclusiveUse => ConsumeResult::ExclusiveUse,
             _ => ConsumeResult::Subscribed,

@@ -83,6 +83,8 @@ pub(crate) enum Published {
     Executed,
     /// The store is full, so the publisher is nacked.
     Refused,
+    /// Like `Refused`, but the store needs the body for a dead letter.
+    DeadLettered,
 }
 
 /// The replicated messages of one queue type, without their bodies, which stay in the log.

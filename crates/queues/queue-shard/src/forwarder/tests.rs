@@ -57,7 +57,7 @@ impl Fixture {
                 keeps_transient: false,
                 settings: settings.into(),
                 dead_letter,
-                placement: Placement::Home(NodeId(1)),
+                placement: Placement::Quorum { members: Vec::new(), initial_leader: None },
             },
             bodies: BodyCache::default(),
             forwarder: Forwarder::default(),

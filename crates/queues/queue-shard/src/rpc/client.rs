@@ -501,7 +501,8 @@ impl QueueClient {
         if self.deferral_deadline().is_some_and(|deadline| deadline <= now) {
             for Request { command, reply_to } in self.failover.take_deferred() {
                 // The connection may have closed in the meantime.
-                if subscriber(&command).is_none_or(|consumer| self.is_active(consumer)) {
+                let is_active = subscriber(&command).is_none_or(|it| self.is_active(it));
+                if is_active && !is_abandoned(&command, &reply_to) {
                     self.push(now, command, Waiter::Reply(reply_to));
                 }
             }

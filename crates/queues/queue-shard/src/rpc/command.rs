@@ -28,6 +28,7 @@ use model::{DecodeError, codec};
 use queue_core::command::{
     Command as CoreCommand, Detach, NewMessage, RestoredState, Subscription,
 };
+use queue_core::settings::Semantics;
 use serde::{Deserialize, Serialize};
 
 use crate::command::{DeleteConditions, MoveCommand, Settlement};
@@ -134,7 +135,7 @@ pub enum QueueCommand {
     ForgetKeys { keep: u32 },
     /// Like `ConnectionLost`, for a connection of any node. Its deliveries do not count as failed.
     Evict { connection: ConnectionId },
-    /// Classic queues only, from cluster version 2: like `Settle`, but ignores the fetched messages
+    /// Queues without a Raft group only, from cluster version 2: like `Settle`, but ignores the fetched messages
     /// that `connection` does not hold.
     SettleFetched { connection: ConnectionId, ranges: Vec<SeqRange>, outcome: Settlement },
     /// Temporary queues only, from cluster version 2: replaces a publish that was confirmed without
@@ -189,7 +190,7 @@ impl AckMode {
 /// A message to enqueue, with its delivery options.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct PublishedMessage {
-    /// Whether a classic queue persists the message. Quorum queues persist all messages.
+    /// Whether a queue with one copy persists the message. A Raft group persists all messages.
     pub persistent: bool,
     pub priority: Option<u8>,
     pub ttl: Option<Millis>,
@@ -252,16 +253,19 @@ pub struct ConsumerSpec {
 }
 
 impl ConsumerSpec {
-    /// Returns the subscription for the queue state machine. The queue type decides the arguments.
-    pub fn to_subscription(&self, no_ack: bool, window_bytes: u32) -> Subscription {
+    /// Returns the subscription for the state machine of a queue with these `semantics`.
+    pub fn to_subscription(&self, semantics: Semantics, window_bytes: u32) -> Subscription {
+        // The client of a tracked `no_ack` consumer may read as slowly as that of an untracked one.
+        const NO_ACK_TIMEOUT: Millis = Millis(365 * 24 * 3_600_000);
+        let is_exempt = semantics == Semantics::Classic && self.acks == AckMode::Node;
         Subscription {
             consumer: self.consumer,
             prefetch: self.flow.prefetch(),
             requires_grants: self.flow == Flow::Granted,
-            no_ack,
+            no_ack: self.acks == AckMode::Untracked,
             exclusive: self.exclusive,
             priority: self.priority,
-            timeout: self.timeout,
+            timeout: if is_exempt { Some(NO_ACK_TIMEOUT) } else { self.timeout },
             window_bytes,
             credit_bytes: self.credit,
         }

@@ -150,7 +150,7 @@ fn safety_checks_explain_all_differences() {
         }
         let context =
             || format!("cluster {iteration}: {world:?}\n{observed:?}\n{expected:?}\n{actual:#?}");
-        if let Some(Action::Promote { node }) = action {
+        if let Some(Action::Promote { node } | Action::AddBoth { node, .. }) = action {
             let member = observed.member(node.id).expect("the member exists");
             assert!(!member.is_voter, "{}", context());
             *differences.entry("promote").or_default() += 1;

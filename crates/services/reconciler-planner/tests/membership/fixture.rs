@@ -173,7 +173,7 @@ pub(crate) fn member_ids(observed: &ObservedState) -> Vec<u64> {
 /// The node that a step adds a member on.
 pub(crate) fn added_node(action: &Action) -> Option<u64> {
     match action {
-        Action::Add { node } => Some(node.id.0),
+        Action::Add { node } | Action::AddBoth { node, .. } => Some(node.id.0),
         Action::Promote { .. }
         | Action::Remove { .. }
         | Action::Replace { .. }

@@ -27,6 +27,10 @@ fn check(
     };
     assert_eq!(oracle::sizes(world), expected, "the oracle");
     let (actual, reasons) = sizes(desired, observed);
+    // Unlike the original rules, a group that grows from one to three never has two voters.
+    let passes_two = expected.starts_with(&[1, 2, 3]);
+    let expected: Vec<u64> =
+        expected.iter().copied().filter(|it| !(passes_two && *it == 2)).collect();
     assert_eq!(actual, expected, "the plan");
     assert_eq!(reasons, expected_reasons);
 }

@@ -97,7 +97,10 @@ fn plans_are_safe_and_converge() {
             apply_action(&mut observed, &step.action);
             assert!(!had_quorum || has_quorum(&observed), "{step:?} loses the quorum: {context}");
             let change = observed.size().abs_diff(size);
-            assert!(change <= 1, "{step:?} changed the size by more than 1: {context}");
+            let allowed = step.action.target_nodes().count().max(1) as u64;
+            assert!(change <= allowed, "{step:?} changed the size by {change}: {context}");
+            let is_growth = size == 1 && desired.target.effective() > 2 && !step.is_mandatory();
+            assert!(!is_growth || observed.size() != 2, "{step:?} left two voters: {context}");
             let mut unique = member_ids(&observed);
             unique.dedup();
             assert_eq!(unique, member_ids(&observed), "duplicate member: {context}");
@@ -150,7 +153,7 @@ fn placement_prefers_zone_then_load_then_hash() {
     });
     let mut order = Vec::new();
     while let Some(step) = first_step(&desired(5), &world) {
-        order.push(crate::fixture::added_node(&step.action).expect("the action is an addition"));
+        order.extend(step.action.target_nodes().map(|node| node.0));
         apply_action(&mut world, &step.action);
     }
     // Empty zones come first, each with its least loaded node. Once the zones are level, the least

@@ -119,9 +119,11 @@ fn queue_does_not_grow_to_an_even_size_for_lack_of_space() {
 }
 
 #[test]
-fn lost_member_is_replaced_on_its_own_node_without_space() {
-    let world = with_headroom(wiped(observed(3, &[1, 2, 3]), 3, 30), &[(30, 0)]);
-    let step = first_step(&desired(3), &world).unwrap();
+fn a_wiped_node_gets_a_copy_only_if_it_fits() {
+    let world = |headroom| with_headroom(wiped(observed(3, &[1, 2, 3]), 3, 30), &[(30, headroom)]);
+    let blocked = plan(&desired(3), &world(0));
+    assert!(blocked.steps.is_empty() && blocked.blockers[0].kind() == "no_space", "{blocked:?}");
+    let step = first_step(&desired(3), &world(u64::MAX)).unwrap();
     assert!(matches!(step.action, Action::Replace { .. }), "{step:?}");
 }
 

@@ -23,7 +23,7 @@ fn queue_grows_as_nodes_join() {
     assert_eq!(sizes(&desired(3), one_node.clone()).0, [1]);
     let two_nodes = joined(one_node, 2);
     assert_eq!(sizes(&desired(3), two_nodes.clone()).0, [1]);
-    assert_eq!(sizes(&desired(3), joined(two_nodes, 3)).0, [1, 2, 3]);
+    assert_eq!(sizes(&desired(3), joined(two_nodes, 3)).0, [1, 3]);
 }
 
 #[test]
@@ -31,7 +31,7 @@ fn drained_node_is_not_a_candidate() {
     let world = joined(joined(observed(1, &[1]), 2), 3);
     let in_maintenance = drained(world.clone(), &[2]);
     assert_eq!(sizes(&desired(3), in_maintenance).0, [1]);
-    assert_eq!(sizes(&desired(3), world).0, [1, 2, 3]);
+    assert_eq!(sizes(&desired(3), world).0, [1, 3]);
 }
 
 #[test]
@@ -76,7 +76,7 @@ fn largest_target_source_applies() {
                 _ => target.argument = Some(3),
             }
             let desired = DesiredState { target, ..desired(0) };
-            assert_eq!(sizes(&desired, observed(nodes, &[1])).0, [1, 2, 3]);
+            assert_eq!(sizes(&desired, observed(nodes, &[1])).0, [1, 3]);
         }
         let all = TargetSize {
             configured: 1,
@@ -86,7 +86,7 @@ fn largest_target_source_applies() {
             declared: 0,
         };
         let desired = DesiredState { target: all, ..desired(0) };
-        assert_eq!(sizes(&desired, observed(nodes, &[1])).0, [1, 2, 3]);
+        assert_eq!(sizes(&desired, observed(nodes, &[1])).0, [1, 3]);
     }
 }
 
@@ -272,7 +272,7 @@ fn declared_size_is_default_target() {
     let declared = TargetSize { declared: 3, policy: Some(0), ..TargetSize::default() };
     assert_eq!(
         sizes(&DesiredState { target: declared, ..desired(0) }, observed(5, &[1])).0,
-        [1, 2, 3]
+        [1, 3]
     );
     assert_eq!(TargetSize { policy: Some(1), ..declared }.effective(), 1);
     assert_eq!(TargetSize { configured: 5, ..declared }.effective(), 5);

@@ -16,6 +16,7 @@ use raft::status::MemberStatus;
 use reconciler_planner::dry_run::dry_run;
 use tokio::sync::watch;
 
+use super::promotion::{NO_PROGRESS_TIMEOUT, REPLICA_TIMEOUT};
 use super::*;
 
 /// The state of the whole cluster, and the faults to inject.
@@ -180,6 +181,7 @@ impl MembershipBackend for FakeBackend {
             purged: None,
             body_bytes: 0,
             log_bytes: 0,
+            received_chunks: 0,
             catch_up_bytes: 0,
             snapshot_cost: 0,
             members: group.iter().map(member).collect(),
@@ -234,6 +236,15 @@ impl MembershipBackend for FakeBackend {
                 MembershipChange::Promote(node) => {
                     assert!(fixture.has_data(node), "{node} votes without data");
                     fixture.group.insert(node, true);
+                }
+                MembershipChange::PromoteBoth(first, second) => {
+                    assert!(fixture.has_data(first) && fixture.has_data(second));
+                    fixture.group.extend([(first, true), (second, true)]);
+                }
+                MembershipChange::Swap { old, new } => {
+                    assert!(fixture.has_data(new), "{new} votes without data");
+                    fixture.group.remove(&old);
+                    fixture.group.insert(new, true);
                 }
                 MembershipChange::Demote(_) => unreachable!("queue members are not demoted"),
                 MembershipChange::Remove(node) => {
@@ -336,6 +347,7 @@ impl MembershipBackend for FakeBackend {
             snapshot_index: 0,
             log_bytes: 0,
             body_bytes: 0,
+            received_chunks: 0,
             hibernated: false,
             damaged: is_damaged || is_lost,
             blocked: false,
@@ -536,17 +548,14 @@ async fn scan(executor: &ChangeExecutor<FakeBackend>, queue: QueueId) -> Option<
     plan.steps.into_iter().next()
 }
 
-/// Makes another healthy voter the leader, which must take exactly the steps of its dry run.
+/// Makes another healthy voter the leader, or restarts a sole voter. It must take exactly the steps of its dry run.
 async fn fail_over(executor: ChangeExecutor<FakeBackend>) -> ChangeExecutor<FakeBackend> {
     let mut fixture = executor.backend.fixture.into_inner();
     (fixture.crash_point, fixture.hibernating) = (None, true);
     let healthy = fixture.voters_by_health().0;
-    fixture.leader = NodeId(
-        *healthy
-            .iter()
-            .find(|node| **node != fixture.leader.0)
-            .expect("another healthy voter exists"),
-    );
+    let successor = healthy.iter().map(|node| NodeId(*node)).find(|node| *node != fixture.leader);
+    assert!(successor.is_some() || healthy.len() == 1, "another healthy voter exists");
+    fixture.leader = successor.unwrap_or(fixture.leader);
     let queue = fixture.queue;
     let executor = executor_for(fixture);
     let observed = observe(&executor.backend, queue).expect("the voter leads");
@@ -731,7 +740,7 @@ async fn interrupted_relocation_keeps_the_size_even_if_the_node_returns() {
             let expected = {
                 let mut fixture = executor.backend.fixture.lock();
                 let voters = fixture.group.values().filter(|is_voter| **is_voter).count();
-                assert!(voters >= 3, "the old member left too early: {context}");
+                assert_eq!(voters, 3, "{context}");
                 assert!(result.is_none() || fixture.stage(3).is_none(), "{result:?}");
                 if returns {
                     fixture.down.clear();
@@ -743,6 +752,39 @@ async fn interrupted_relocation_keeps_the_size_even_if_the_node_returns() {
             assert!(fixture.queue().nodes().eq(expected), "{context}");
             if result.is_some() {
                 assert!(step > 5, "{context}");
+                break;
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sole_voter_never_passes_through_two() {
+    let voters = |executor: &ChangeExecutor<FakeBackend>| {
+        executor.backend.fixture.lock().group.values().filter(|is_voter| **is_voter).count()
+    };
+    for takes_effect in [false, true] {
+        for step in 1.. {
+            let executor = executor_for(fixture());
+            let queue = executor.backend.fixture.lock().queue;
+            for node in [2, 3] {
+                executor.delete_member(queue, NodeId(node), false).await.unwrap();
+            }
+            let sole = executor.backend.fixture.into_inner();
+            let crash_point = Some((step, takes_effect));
+            let executor = executor_for(Fixture { crash_point, ..sole });
+            let mut crashed = executor.backend.crashed.subscribe();
+            let result = tokio::select! {
+                biased;
+                result = executor.add_both(queue, NodeId(2), NodeId(3)) => Some(result),
+                _ = crashed.wait_for(|crashed| *crashed) => None,
+            };
+            assert_ne!(voters(&executor), 2, "crash at step {step}");
+            let recorded = executor.backend.fixture.lock().queue().members.len();
+            assert_eq!(voters(&fail_over(executor).await), recorded, "crash at step {step}");
+            assert_ne!(recorded, 2, "crash at step {step}");
+            if let Some(result) = result {
+                assert_eq!(result.map(|outcome| outcome.size), Ok(3));
                 break;
             }
         }
@@ -989,7 +1031,7 @@ async fn deposed_leader_keeps_member_promoted_by_successor() {
         let executor = Arc::clone(&executor);
         async move { executor.execute(queue, four, MemberChange::Add).await }
     });
-    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+    let deadline = Instant::now() + NO_PROGRESS_TIMEOUT;
     while executor.backend.fixture.lock().group.get(&four) != Some(&false) {
         assert!(Instant::now() < deadline, "no learner");
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -1022,7 +1064,7 @@ async fn failed_add_leaves_no_record() {
         let executor = Arc::clone(&executor);
         async move { executor.execute(queue, NodeId(4), MemberChange::Add).await }
     });
-    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+    let deadline = Instant::now() + NO_PROGRESS_TIMEOUT;
     while executor.backend.fixture.lock().group.len() < 4 {
         assert!(Instant::now() < deadline, "no learner");
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -185,7 +185,6 @@ impl Upgrade {
             assert!(refused.code != 0 && refused.error.contains("older release"), "{refused:?}");
         }
         self.roll(0, new);
-        self.runbook.run("Rebalance the leaders");
         let is_reported = |cluster: &Cluster| {
             leveretctl(&cluster.api(0), &["doctor"]).stdout.contains("enable_feature_flag all")
         };

@@ -1167,8 +1167,10 @@ export interface Queue {
   readers?: Record<string, number>;
   segments?: number;
   single_active_consumer_tag?: string | null;
+  slave_nodes?: Array<string>;
   state?: string;
   storage_version: number;
+  synchronised_slave_nodes?: Array<string>;
   tracked_offsets?: number;
   type: string;
   user_who_performed_action: string;

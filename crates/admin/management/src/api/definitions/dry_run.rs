@@ -10,12 +10,11 @@ use admin_api::body::definitions::{
 use metadata::command::Command;
 use metadata::limits::Limits;
 use metadata::object_name::ObjectName;
-use metadata::refusal::RefusalKind;
 use metadata::state::State;
 use serde_json::{Value, json};
 
 use super::file::{Definitions, DefinitionsForm};
-use super::{ImportPlan, dead_lettering_vhosts, find_atomic_range, plan_request, skipped_refusals};
+use super::{ImportPlan, SkipRules, name_command, plan_request};
 use crate::api::access::Access;
 use crate::api::context::RequestContext;
 use crate::api::router::{BodyKind, Route, handler};
@@ -55,12 +54,9 @@ async fn dry_run(cx: RequestContext) -> ApiResult {
         });
     }
     let mut state = State::clone(&cx.state);
-    let dead_lettering =
-        dead_lettering_vhosts(&state, &commands[find_atomic_range(&state, &commands)]);
+    let rules = SkipRules::new(&state, &commands, skips_invalid, true);
     for command in commands {
-        let skipped = skipped_refusals(&state, &command, &dead_lettering);
-        let is_skipped = |kind| skips_invalid || skipped.contains(&kind);
-        objects.push(apply(&*cx.node, &mut state, &command, is_skipped));
+        objects.push(apply(&*cx.node, &mut state, &command, &rules));
         // A large import must not block the other requests on this thread.
         tokio::task::coop::consume_budget().await;
     }
@@ -73,7 +69,7 @@ fn apply(
     node: &dyn AdminApi,
     state: &mut State,
     command: &Command,
-    is_skipped: impl Fn(RefusalKind) -> bool,
+    rules: &SkipRules,
 ) -> ImportDryRunObject {
     let old = stored_object(state, command).unwrap_or_default();
     let (mut changed_fields, mut reason) = (Vec::new(), None);
@@ -91,18 +87,14 @@ fn apply(
             }
         }
         Err(refusal) => {
-            let is_skipped = is_skipped(refusal.kind);
+            let is_skipped = rules.allow(state, command, refusal.kind);
             reason = Some(refusal.text);
             if is_skipped { ImportDryRunResult::Skipped } else { ImportDryRunResult::Refused }
         }
     };
-    let ObjectName { label, vhost } = command.object_name();
-    let object = match command {
-        Command::Bind(binding) => format!("{label} with key '{}'", binding.routing_key),
-        _ => label,
-    };
+    let ObjectName { label: object, vhost } = name_command(command);
     let vhost = vhost.as_deref().map(str::to_owned);
-    // An import applies all policies before the queues.
+    // A queue that precedes the policies is shown without them.
     let effective_policy_definition = match command {
         Command::DeclareQueue(declare) => state
             .queue(&declare.vhost, &declare.name)

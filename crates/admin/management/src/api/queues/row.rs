@@ -90,6 +90,11 @@ response! {
         storage_version: u8 = 2,
         user_who_performed_action: &'a str = &queue.user_who_performed_action,
     } optional {
+        /// The other members of a durable classic queue, as RabbitMQ 3 names its mirrors.
+        slave_nodes: &'a [String] = has_mirrors(queue).then_some(&placement.followers[..]),
+        /// Those of `slave_nodes` that run, vote and have caught up.
+        synchronised_slave_nodes: &'a [String] =
+            has_mirrors(queue).then_some(&placement.synchronised[..]),
         /// Whether deliveries are paused. Absent for a stream.
         paused: bool = queue.kind.capabilities().destructive_reads.then_some(queue.is_paused),
         /// The effective limit, or `unlimited`. A classic queue reports it only with a retry
@@ -191,7 +196,7 @@ response! {
         /// ones. Absent for a stream.
         messages_evicted: u64 = kind.capabilities().destructive_reads.then_some(stats.evicted),
         /// Changes when `message_stats` and `messages_evicted` start again from zero: when the
-        /// queue is declared again, or when a node begins to serve a classic queue.
+        /// queue is declared again, or when a node begins to serve a queue without a Raft group.
         counters_id: String = (stats.counters_id > 0).then(|| stats.counters_id.to_string()),
         /// Messages dropped as duplicates since the queue was created. Present only while
         /// deduplication is in effect.
@@ -209,7 +214,7 @@ response! {
 
 response! {
     /// Where the messages of a queue went: `initial + entered` equals `present` plus the sum of
-    /// `left`. A classic queue starts counting again when a node begins to serve it.
+    /// `left`. A queue without a Raft group starts counting again when a node begins to serve it.
     #[derive(PartialEq)]
     struct QueueBalance(balance: &Balance, stats: &QueueStats) {
         /// Messages that were present when counting began.
@@ -224,6 +229,10 @@ response! {
         left: BTreeMap<&'static str, u64> =
             balance.exits().map(|(exit, count)| (exit.label(), count)).collect(),
     }
+}
+
+fn has_mirrors(queue: &queue::Queue) -> bool {
+    queue.kind == QueueKind::Classic && queue.durable
 }
 
 fn consumer_capacity(stats: &QueueStats) -> f64 {

@@ -4,8 +4,8 @@
 //!
 //! | [`Failover`] | Queue | The next leader knows | Pending commands | Consumers |
 //! |---|---|---|---|---|
-//! | `Resend` | Quorum queue, stream | everything | resent | continue |
-//! | `Resubscribe` | In a journal pair | the messages | publishes with confirms resent, most others failed | resubscribed |
+//! | `Resend` | In a Raft group | everything | resent | continue |
+//! | `Resubscribe` | In a journal pair | the messages | publishes with confirms and requests resent, others dropped | resubscribed |
 //! | `Fail` | On a home node | there is none | failed | cancelled |
 //!
 //! `outage` has the exceptions from `Fail`.
@@ -18,7 +18,7 @@ use model::time::{Millis, Timestamp};
 
 use super::retry::retry_policy;
 use super::waiter::Patience;
-use super::{Leader, PendingCommand, QueueClient, Request, Waiter, subscriber};
+use super::{Leader, PendingCommand, QueueClient, Request, Waiter, is_abandoned, subscriber};
 use crate::outboxes::Outboxes;
 use crate::rpc::command::QueueCommand;
 use crate::rpc::reply_to::ReplyTo;
@@ -146,12 +146,14 @@ impl QueueClient {
     /// Prepares for the next active node of a journal pair, which has no record of this node's
     /// consumers.
     ///
-    /// Publishes, subscriptions and counts wait for that node. A publish that was already sent may
-    /// then be stored twice, so it is dropped if it has no confirm. Other requests are answered
-    /// with "no queue".
+    /// Publishes wait for that node. One that was already sent may then be stored twice, so it is
+    /// dropped if it has no confirm. Requests wait too if they can be repeated, and are otherwise
+    /// answered with "no queue".
     fn prepare_for_next_active(&mut self, outboxes: &mut Outboxes) {
         let Failover::Resubscribe(pair) = &mut self.failover else { return };
-        let failed = self.awaiting_reply.extract_if(.., |_, request| !survives_failover(request));
+        let failed = self
+            .awaiting_reply
+            .extract_if(.., |_, it| !survives_failover(it) || is_undone_by_failover(&it.command));
         let mut failed: Vec<Request> = failed.map(|(_, request)| request).collect();
         failed.append(&mut pair.deferred);
         pair.repeats_before = self.first_never_sent;
@@ -161,8 +163,9 @@ impl QueueClient {
                 Waiter::Publisher(publish) => {
                     publish.has_confirm() || number >= self.first_never_sent
                 }
-                // It must wait for the resubscriptions, so it is deferred below if it survives.
+                // These must follow the attach, so they are deferred below if they survive.
                 _ if depends_on_consumers(&pending.command) => false,
+                _ if is_undone_by_failover(&pending.command) => false,
                 _ => retry_policy(&pending.command).survives_failover,
             };
             if is_kept {
@@ -176,6 +179,7 @@ impl QueueClient {
                 (command, Waiter::Reply(reply_to)) => failed.push(Request { command, reply_to }),
             }
         }
+        failed.retain(|request| !is_abandoned(&request.command, &request.reply_to));
         pair.deferred.extend(failed.extract_if(.., |request| survives_failover(request)));
         for request in failed.into_iter().filter(|request| !request.reply_to.is_none()) {
             self.complete(outboxes, request, Reply::NoQueue);
@@ -229,6 +233,13 @@ impl QueueClient {
 /// because it is repeated in any case.
 fn survives_failover(Request { command, reply_to }: &Request) -> bool {
     retry_policy(command).survives_failover && !reply_to.is_none()
+}
+
+/// Whether a request must run again although it may have been applied. The attach requeues a fetched
+/// message, the backup may have missed a purge, and a queue that had stopped for its deletion runs
+/// again.
+fn is_undone_by_failover(command: &QueueCommand) -> bool {
+    matches!(command, QueueCommand::Get { .. } | QueueCommand::Purge | QueueCommand::Delete(_))
 }
 
 /// Whether the result of a command depends on the consumers that the queue has.

@@ -15,7 +15,7 @@
 //! - a sender that uses it only from the [cluster version](model::version) that adds it;
 //! - the arms that the compiler asks for: in `retry_policy` and [`Duplicate::of`] here, in
 //!   `apply_remote_command` of `queue-classic`, and in `apply_command` of `queue-quorum`, which must
-//!   also reply if the queue has been deleted or its store does not know the request;
+//!   also reply if the queue has been deleted or its store does not know the request (`Context::ignore`);
 //! - an entry in `failover::depends_on_consumers`, if the consumers of other nodes affect its result;
 //! - an entry in `move_publishes_last`, if it would destroy held publishes by overtaking them.
 
@@ -26,7 +26,7 @@ use crate::rpc::command::{QueueCommand, SeqRange};
 use crate::rpc::response::Reply;
 
 /// The consumer is cancelled either way. `true` would only ask the caller to delete an auto-delete
-/// queue, and a queue with a Raft group never answers that.
+/// queue, which its leader requests too.
 const CANCELLED: Reply = Reply::Cancelled(false);
 /// The count is only reported, whereas a retry would drop the messages published since.
 const PURGED: Reply = Reply::Purged(0);
@@ -89,7 +89,10 @@ pub(super) fn retry_policy(command: &QueueCommand) -> RetryPolicy {
         outlives_caller: matches!(command, C::Consume(_) | C::Cancel { .. })
             || matches!(command, C::Move(it) if matches!(it.step, MoveStep::Acquire | MoveStep::Remove)),
         // The next active node needs `Hello` to recognize this boot.
-        survives_failover: matches!(command, C::Consume(_) | C::Count | C::Hello),
+        survives_failover: matches!(
+            command,
+            C::Consume(_) | C::Count | C::Get { .. } | C::Purge | C::Delete(_) | C::Hello
+        ),
     }
 }
 

@@ -60,7 +60,7 @@ pub(super) struct Destination {
 }
 
 /// How long a publish is kept while the home node of its classic queue is disconnected. While a
-/// leader is elected or a journal pair fails over, every publish waits at least until the timeout.
+/// leader is elected or a journal pair fails over, one with a confirm waits at least until the timeout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Patience {
     None,

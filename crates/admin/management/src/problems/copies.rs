@@ -1,0 +1,36 @@
+//! The rules about durable queues that have, or had, only one copy.
+
+use metadata::copies::MIN_GROUP_SIZE;
+use metadata::objects::queue::Queue;
+use metadata::state::State;
+use model::version::V2;
+
+use super::kind::ProblemKind;
+use super::rules::Facts;
+use super::{Findings, ProblemExample};
+
+/// `target` is the number of copies that the queue should have.
+pub(super) fn check(facts: &Facts, queue: &Queue, target: u64, findings: &mut Findings) {
+    let mut reports = facts.stats.nodes.values().filter_map(|info| info.stats.as_ref());
+    if reports.any(|stats| stats.emptied_queues.contains(&queue.id.0)) {
+        let cause = "The only copy was on a node that has rejoined without its data.";
+        findings.add(ProblemKind::QueueEmptied, cause, ProblemExample::queue(queue));
+    }
+    if let Some(cause) = explain_single_copy(&facts.state, queue, target) {
+        findings.add(ProblemKind::QueueUnreplicated, cause, ProblemExample::queue(queue));
+    }
+}
+
+/// Returns `None` unless the queue lacks copies that it should have. A single node has no remedy, and
+/// a Raft group is reported as below its target.
+fn explain_single_copy(state: &State, queue: &Queue, target: u64) -> Option<&'static str> {
+    if queue.has_raft_group() || target < MIN_GROUP_SIZE || state.storing_nodes(queue).len() > 1 {
+        return None;
+    }
+    match state.storing_node_count() {
+        0 | 1 => None,
+        2 => Some("Two nodes can store queues, and a replicated queue needs three."),
+        _ if state.version() < V2 => Some("The upgrade has not been finalised."),
+        _ => Some("The queue was declared when it could not have further copies."),
+    }
+}

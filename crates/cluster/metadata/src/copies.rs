@@ -1,0 +1,104 @@
+//! How many copies a classic queue should have, and RabbitMQ 3's `ha-*` keys that choose it.
+
+use model::mqtt::is_subscription_queue;
+use model::version::V2;
+use serde_json::{Map, Value};
+
+use crate::command::DeclareQueue;
+use crate::objects::policy::Policy;
+use crate::objects::queue::{Queue, QueueKind};
+use crate::state::State;
+
+pub const MODE_KEY: &str = "ha-mode";
+pub const PARAMS_KEY: &str = "ha-params";
+
+/// The smallest group that outlasts the failure of any member.
+pub const MIN_GROUP_SIZE: u64 = 3;
+
+/// Whether a policy has any of the keys for mirrored queues.
+pub fn has_mirroring_keys(definition: &Map<String, Value>) -> bool {
+    definition.keys().any(|key| is_mirroring_key(key))
+}
+
+pub fn is_mirroring_key(key: &str) -> bool {
+    key.starts_with("ha-")
+}
+
+/// Checks the dependencies between the `ha-*` keys.
+pub(crate) fn check_policy(definition: &Map<String, Value>) -> Result<(), String> {
+    let is_node_list = |nodes: &Vec<Value>| !nodes.is_empty() && nodes.iter().all(Value::is_string);
+    let params = definition.get(PARAMS_KEY);
+    let problem = match definition.get(MODE_KEY).and_then(Value::as_str) {
+        None if has_mirroring_keys(definition) => "the other ha-* keys need ha-mode",
+        Some("all") if params.is_some() => "ha-mode \"all\" takes no ha-params",
+        Some("exactly") if params.and_then(Value::as_u64).is_none_or(|count| count == 0) => {
+            "ha-mode \"exactly\" needs a positive integer in ha-params"
+        }
+        Some("nodes") if !params.and_then(Value::as_array).is_some_and(is_node_list) => {
+            "ha-mode \"nodes\" needs a list of node names in ha-params"
+        }
+        _ => return Ok(()),
+    };
+    Err(problem.to_owned())
+}
+
+/// The odd number of copies that a policy and an operator policy ask for, or else `default`.
+fn requested(policies: [Option<&Policy>; 2], default: u64) -> u64 {
+    let mut definitions = policies.into_iter().rev().flatten().map(|policy| &policy.definition);
+    match definitions.find(|definition| definition.contains_key(MODE_KEY)) {
+        None => default,
+        Some(definition) => match definition.get(PARAMS_KEY).and_then(Value::as_u64) {
+            Some(count) => count | 1,
+            None => default.max(MIN_GROUP_SIZE),
+        },
+    }
+}
+
+/// A group would cost a temporary queue its speed for nothing, and a broadcast over MQTT one Raft
+/// round for each session.
+fn may_have_copies(name: &str, is_durable: bool) -> bool {
+    is_durable && !is_subscription_queue(name)
+}
+
+impl State {
+    /// The number of nodes that can store queues.
+    pub fn storing_node_count(&self) -> u64 {
+        self.nodes().filter(|node| node.can_host_queues()).count() as u64
+    }
+
+    /// Lowers `copies` to the largest odd number of the storing nodes.
+    fn within_nodes(&self, copies: u64) -> u64 {
+        copies.min(self.storing_node_count().saturating_sub(1) | 1)
+    }
+
+    /// The number of copies that a classic queue should have. `default` is
+    /// `classic_queue.group_size`. A cluster that is too small for a group does not lower it to one.
+    pub fn target_copies(&self, queue: &Queue, default: u64) -> u64 {
+        let vhost = self.vhosts.get(&queue.vhost);
+        let Some(vhost) = vhost.filter(|_| may_have_copies(&queue.name, queue.durable)) else {
+            return 1;
+        };
+        let copies = requested(vhost.policies_of(queue), default);
+        self.within_nodes(copies).max(copies.min(MIN_GROUP_SIZE))
+    }
+
+    /// The number of copies with which a classic queue starts.
+    pub(crate) fn initial_copies(&self, declare: &DeclareQueue, default: u64) -> u64 {
+        let Some(vhost) = self.vhosts.get(&declare.vhost) else { return 1 };
+        if !self.may_start_in_group(declare) {
+            return 1;
+        }
+        let [policy, operator, _] = vhost.match_queue(QueueKind::Classic, &declare.name);
+        let policies = [&policy, &operator].map(|found| Some(&found.as_ref()?.policy));
+        self.within_nodes(requested(policies, default))
+    }
+
+    /// Whether a classic queue may have members.
+    pub(crate) fn may_start_in_group(&self, declare: &DeclareQueue) -> bool {
+        let is_durable = declare.durable && declare.exclusive_owner.is_none();
+        self.version() >= V2 && may_have_copies(&declare.name, is_durable)
+    }
+}
+
+#[cfg(test)]
+mod tests;
