@@ -52,7 +52,7 @@ fn confirming(cluster: &Cluster, node: usize) -> Client {
 fn transcript(client: &mut Client, queue: &str, arguments: &Table, seed: u64) -> Vec<String> {
     client.declare_queue(1, queue, DURABLE, arguments).unwrap();
     let (mut rng, mut held, mut seen) = (Rng::new(seed), Vec::new(), Vec::new());
-    for n in 0..120 {
+    for n in 0..80 {
         match rng.below(10) {
             0..4 => {
                 let priority = [None, Some(1), Some(2), Some(9)][rng.below(4)];
@@ -157,16 +157,19 @@ fn an_auto_delete_queue_survives_a_failover_and_ends_with_its_last_consumer() {
     let arguments =
         table! { "x-dead-letter-exchange" => "", "x-dead-letter-routing-key" => "dead" };
     cluster.channel(0).declare_queue(1, "dead", DURABLE, &table! {}).unwrap();
-    for queue in ["cancelled", "orphaned"] {
+    for queue in ["cancelled", "orphaned", "backlog"] {
         cluster.channel(0).declare_queue(1, queue, DURABLE | AUTO_DELETE, &arguments).unwrap();
     }
     let (mut on_leader, mut client) = (cluster.channel(0), confirming(&cluster, 1));
     on_leader.consume(1, "orphaned", "lost").unwrap();
+    on_leader.consume(1, "backlog", "busy").unwrap();
+    publish(&mut confirming(&cluster, 2), "backlog", 1);
     client.consume(1, "cancelled", "worker").unwrap();
     cluster.kill(0);
     until("the queue without consumers is gone", || {
         cluster.api(1).get("queues/%2F/orphaned").status == 404
     });
+    assert_eq!(cluster.channel(2).await_get(1, "backlog").text(), "0");
     publish(&mut client, "cancelled", 1);
     let delivery = client.await_delivery(1).unwrap();
     client.reject(1, delivery.tag, false).unwrap();

@@ -144,7 +144,7 @@ pub fn escape(text: &str) -> String {
     regex::escape(text)
 }
 
-/// Restricts `\w`, `\d`, `\h` and `\s` to ASCII, as in PCRE. A Unicode `\w` compiles to 50 kB. Spells
+/// Restricts `\w`, `\d` and `\s` to ASCII, as in PCRE. A Unicode `\w` compiles to 50 kB. Spells
 /// out `\Z`, which automata have no assertion for.
 fn with_ascii_classes(expression: &str) -> String {
     let mut out = String::with_capacity(expression.len());
@@ -157,9 +157,6 @@ fn with_ascii_classes(expression: &str) -> String {
             Some('D') => out.push_str("[^[:digit:]]"),
             Some('s') => out.push_str("[[:space:]]"),
             Some('S') => out.push_str("[^[:space:]]"),
-            // The engine would take these for hexadecimal digits.
-            Some('h') => out.push_str("[[:blank:]]"),
-            Some('H') => out.push_str("[^[:blank:]]"),
             Some('Z') => out.push_str(r"(?=\n*\z)"),
             Some(escaped) => out.extend([next, escaped]),
             None => out.push(next),
@@ -235,11 +232,6 @@ mod tests {
         assert!(is_match("b", "abc") && !is_match("^b", "abc") && is_match("c$", "abc"));
         assert!(is_match("", "abc") && is_match(".*", "abc") && is_match("^a.c$", "abc"));
         assert!(!Matcher::permission("").unwrap().matches("") && is_match("^$", ""));
-    }
-
-    #[test]
-    fn backslash_h_is_horizontal_space() {
-        assert!(is_match(r"^a\h\H$", "a b") && !is_match(r"\h", "orders12"));
     }
 
     #[test]

@@ -194,6 +194,13 @@ impl Consumers {
         self.next_join_order > 0 && self.live_count == 0
     }
 
+    /// Resets [`Self::have_all_left`], unless a cancelled consumer remains.
+    pub(crate) fn forget_departures(&mut self) {
+        if self.is_empty() {
+            self.next_join_order = 0;
+        }
+    }
+
     pub(crate) fn has_exclusive(&self) -> bool {
         self.exclusive.is_some()
     }

@@ -10,7 +10,8 @@
 //!
 //! A check runs only after a command that sets `Outcome::access_changed` in the metadata. A further
 //! kind of change must set that, and then show in `close_reason` to end a connection, or in
-//! `Access::has_same_permission` to have its consumers checked again.
+//! `Access::has_same_permission` to have its consumers checked again. `changes_access` in the read
+//! lease of the `cluster` crate must list its command, or that returns before all nodes apply it.
 
 mod consumers;
 

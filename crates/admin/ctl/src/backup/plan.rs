@@ -206,26 +206,27 @@ impl Plan {
     /// changed since. A temporary policy selects the same journal or number of copies without changing
     /// the queue's arguments, and spreads the queues over the nodes.
     fn add_queues(&mut self, source: &State, vhost: &Name) {
-        let mut by_storage: BTreeMap<(Option<&str>, bool), Vec<Command>> = BTreeMap::new();
+        let mut by_storage: BTreeMap<(Option<&str>, Option<u64>), Vec<Command>> = BTreeMap::new();
         // The declaration of a delayed exchange creates its delay queue.
         let declared = source.queues(vhost).filter(|queue| queue.delayed_exchange.is_none());
         for queue in declared.filter(|queue| is_saved(source, queue)) {
             let policy = source.effective_queue(queue).effective_policy_definition;
-            let opts_out = policy.get(copies::PARAMS_KEY).is_some_and(|count| *count == 1);
-            let commands = by_storage.entry((queue.journal.as_deref(), opts_out)).or_default();
+            let count =
+                policy.contains_key(copies::MODE_KEY).then(|| source.target_copies(queue, 1));
+            let commands = by_storage.entry((queue.journal.as_deref(), count)).or_default();
             commands.push(declare_queue(queue));
             if queue.is_paused {
                 let (vhost, name) = (vhost.clone(), queue.name.clone());
                 commands.push(Command::SetQueuePaused { vhost, name, paused: true });
             }
         }
-        for ((journal, opts_out), declarations) in by_storage {
+        for ((journal, count), declarations) in by_storage {
             let (key, value) =
                 journal.map_or(("queue-leader-locator", "balanced"), |name| ("x-journal", name));
             let mut definition = Map::from_iter([(key.to_owned(), json!(value))]);
-            if opts_out {
+            if let Some(count) = count {
                 definition.insert(copies::MODE_KEY.into(), json!("exactly"));
-                definition.insert(copies::PARAMS_KEY.into(), json!(1));
+                definition.insert(copies::PARAMS_KEY.into(), json!(count));
             }
             let name = Name::from(RESTORE_PARAMETER);
             self.objects.push(Command::PutPolicy(Policy {

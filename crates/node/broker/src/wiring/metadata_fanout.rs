@@ -66,13 +66,14 @@ impl MetadataObserver for MetadataFanout {
         }
         for queue in &outcome.queues_deleted {
             counters.queues_deleted += u64::from(is_leader);
+            let home = if let [member] = queue.members[..] { member.node } else { queue.home };
             if is_live
-                && state.node(queue.home).is_some_and(|home| home.lost)
+                && state.node(home).is_some_and(|home| home.lost)
                 && let Some(successor) = state.queue(&queue.vhost, &queue.name)
             {
                 self.totals.emptied.record(successor.id);
                 tracing::warn!(
-                    vhost = %queue.vhost, queue = %queue.name, node = %state.node_name(queue.home),
+                    vhost = %queue.vhost, queue = %queue.name, node = %state.node_name(home),
                     "the home node of a classic queue rejoined without its data; the queue is empty"
                 );
             }

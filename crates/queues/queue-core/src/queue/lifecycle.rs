@@ -30,6 +30,13 @@ impl Queue {
         self.settings.auto_delete && self.consumers.have_all_left()
     }
 
+    /// Lets an [abandoned](Self::is_abandoned) queue that has messages wait for another consumer.
+    pub fn postpone_auto_delete(&mut self) {
+        if self.is_abandoned() && self.present_count() > 0 {
+            self.consumers.forget_departures();
+        }
+    }
+
     pub(super) fn purge(&mut self, effects: &mut Vec<Effect>) -> Reply {
         let count = self.ready.len() + self.delayed.len();
         self.on_cleared(Exit::Purged, count, &[Stage::Ready, Stage::Delayed]);

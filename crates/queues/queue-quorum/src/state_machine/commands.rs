@@ -78,7 +78,7 @@ impl QueueStateMachine {
             QueueCommand::NodeRestarted { current } => self.detach_earlier_boots(cx, current),
             QueueCommand::NodeLost { node } => {
                 let held = self.held_by(&|(boot, _)| boot.node == node);
-                self.detach(cx, &held);
+                self.detach_failed_node(cx, &held);
                 if !held.consumers.is_empty() && self.queue().is_some() {
                     self.store.apply(cx, &mut self.stats, command);
                 }

@@ -9,6 +9,7 @@ use queue_core::queue::browse::HolderId;
 use queue_shard::rpc::command::SeqRange;
 use queue_shard::unacknowledged::Holder;
 
+use super::store::Store;
 use super::{Output, QueueStateMachine};
 use crate::state_machine::store::{Context, Owner};
 
@@ -72,7 +73,17 @@ impl QueueStateMachine {
     /// Requeues the messages of a restarted node's earlier boots.
     pub(super) fn detach_earlier_boots(&mut self, cx: &mut Context<'_>, current: NodeBoot) {
         let is_earlier = |(boot, _): Owner| boot.node == current.node && boot.boot < current.boot;
-        self.detach_matching(cx, &is_earlier, false);
+        self.detach_failed_node(cx, &self.held_by(&is_earlier));
+    }
+
+    /// Consumers that fail with their node have not chosen to leave, so the messages of an auto-delete
+    /// queue stay, as they do when a queue with one copy fails together with its consumers.
+    pub(super) fn detach_failed_node(&mut self, cx: &mut Context<'_>, held: &Detach) {
+        let had_consumers = !self.subscriptions.is_empty();
+        self.detach(cx, held);
+        if let (true, Store::Queue(store)) = (had_consumers, &mut self.store) {
+            store.postpone_auto_delete();
+        }
     }
 
     /// The consumers and unsettled messages of the matching connections.

@@ -81,6 +81,10 @@ impl QueueStore {
         &self.queue
     }
 
+    pub(super) fn postpone_auto_delete(&mut self) {
+        self.queue.postpone_auto_delete();
+    }
+
     fn run(&mut self, cx: &mut Context<'_>, command: Command) -> CoreReply {
         let reply = self.queue.apply(cx.now, command, &mut self.effects);
         self.emit_effects(cx);

@@ -49,6 +49,8 @@ pub(crate) struct PairFailover {
     resubscribed_at: Timestamp,
     /// See [`crate::rpc::command::CommandRequest::repeats_before`].
     repeats_before: u64,
+    /// The term of the last active node that this node has reached.
+    term: u64,
 }
 
 impl Failover {
@@ -92,7 +94,8 @@ impl QueueClient {
                 self.prepare_for_next_active(outboxes);
                 // Subscriptions must follow the attach, which removes this node's consumers.
                 self.switch_leader(now, leader);
-                if leader.is_some() {
+                if let Some(leader) = leader {
+                    self.repeat_purges(now, leader.term);
                     self.resubscribe(now);
                 }
             }
@@ -150,6 +153,7 @@ impl QueueClient {
     /// dropped if it has no confirm. Requests wait too if they can be repeated, and are otherwise
     /// answered with "no queue".
     fn prepare_for_next_active(&mut self, outboxes: &mut Outboxes) {
+        let term = self.leader().map(|leader| leader.term);
         let Failover::Resubscribe(pair) = &mut self.failover else { return };
         let failed = self
             .awaiting_reply
@@ -157,6 +161,7 @@ impl QueueClient {
         let mut failed: Vec<Request> = failed.map(|(_, request)| request).collect();
         failed.append(&mut pair.deferred);
         pair.repeats_before = self.first_never_sent;
+        pair.term = term.unwrap_or(pair.term);
         let numbers = self.resend_buffer.first_number()..;
         for (number, pending) in numbers.zip(self.resend_buffer.pending_mut()) {
             let is_kept = match &pending.waiter {
@@ -185,6 +190,20 @@ impl QueueClient {
             self.complete(outboxes, request, Reply::NoQueue);
         }
         self.attaching = None;
+    }
+
+    /// Repeats the purges that an earlier active node has applied but not answered, because its backup
+    /// may have missed them. After a mere loss of the link, a repeat would only drop newer messages.
+    fn repeat_purges(&mut self, now: Timestamp, term: u64) {
+        let Failover::Resubscribe(pair) = &mut self.failover else { return };
+        if pair.term != term {
+            let purges = self
+                .awaiting_reply
+                .extract_if(.., |_, it| matches!(it.command, QueueCommand::Purge));
+            for (_, request) in purges.collect::<Vec<_>>() {
+                self.retry(now, request);
+            }
+        }
     }
 
     /// Resubscribes the local consumers with the new leader. In a pair, new subscriptions and deletions
@@ -236,10 +255,9 @@ fn survives_failover(Request { command, reply_to }: &Request) -> bool {
 }
 
 /// Whether a request must run again although it may have been applied. The attach requeues a fetched
-/// message, the backup may have missed a purge, and a queue that had stopped for its deletion runs
-/// again.
+/// message, and a queue that had stopped for its deletion runs again.
 fn is_undone_by_failover(command: &QueueCommand) -> bool {
-    matches!(command, QueueCommand::Get { .. } | QueueCommand::Purge | QueueCommand::Delete(_))
+    matches!(command, QueueCommand::Get { .. } | QueueCommand::Delete(_))
 }
 
 /// Whether the result of a command depends on the consumers that the queue has.

@@ -764,6 +764,20 @@ fn cancelled_consumer_keeps_messages_across_leader_changes() {
 }
 
 #[test]
+fn an_applied_purge_is_repeated_only_for_another_active_node() {
+    for (next, is_repeated) in [(LEADER, false), (NEXT_LEADER, true)] {
+        let mut fixture = Fixture::new().paired();
+        let mut reply = fixture.request(QueueCommand::Purge);
+        while fixture.client.next_batch().is_some() {}
+        fixture.receive(response(fixture.last_command().0, Vec::new()));
+        fixture.set_leader(NOW, None);
+        fixture.set_leader(NOW, Some(next));
+        assert!(reply.try_recv().is_err(), "the purge has failed");
+        assert_eq!(fixture.last_command().1.starts_with("Purge"), is_repeated);
+    }
+}
+
+#[test]
 fn cancellation_during_a_pair_failover_ends_the_consumer() {
     let pool = Pool::new(1 << 20);
     let credit = BaseCredit::reserve(&pool, &Pool::new(1 << 20), 1024, false);
