@@ -142,6 +142,7 @@ mod tests {
             members: nodes.iter().filter(|_| !is_classic).map(member).collect(),
             delayed_exchange: None,
             is_paused: false,
+            conversion: None,
         }
     }
 

@@ -192,6 +192,7 @@ mod tests {
                 journal: None,
                 delayed_exchange: None,
                 is_paused: false,
+                conversion: None,
                 members: vec![member(1, MemberStage::Started), member(2, stage)],
             };
             assert_eq!(has_other_copy(&queue, NodeId(1)), expected, "{stage:?}");

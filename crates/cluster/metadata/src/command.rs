@@ -252,6 +252,19 @@ pub enum Command {
     /// Raises the [cluster version](model::version). Refused unless every node has registered with
     /// support for it. A no-op for a version that is not higher.
     RaiseVersion(u8),
+    Convert(ConversionChange),
+}
+
+/// A step in turning a classic queue with one copy into a Raft group on the same node. Only that node
+/// proposes these. Its next boot ends a conversion, and so does any change to the queue's journal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ConversionChange {
+    /// Allocates the keyspace of the future member on `node`, in place of any earlier one.
+    Begin { queue: QueueId, node: u64 },
+    /// Makes that member the queue's only one. Refused if its conversion has ended.
+    Complete(MemberRef),
+    /// Ends a conversion. A no-op if there is none, or it is complete.
+    Abandon { queue: QueueId },
 }
 
 /// A change to a named journal.
@@ -271,8 +284,8 @@ pub enum JournalChange {
     },
     /// Adds a backup node to a single-node journal.
     SetBackup { name: Name, node: u64 },
-    /// Assigns queues to the journal after their records were copied into it. Proposed by their
-    /// home node before its queues start; see [`crate::state::State::queues_to_move`].
+    /// Assigns queues to the journal after their records were copied into it. Only version 0.4.0 and
+    /// earlier ones propose it.
     MoveQueues { uid: Name, queues: Vec<QueueId> },
     /// Removes the passive node from the pair.
     RemoveBackup { name: Name },
@@ -309,7 +322,8 @@ pub enum JournalChange {
     },
     /// Deletes a journal that has no queues, along with its lock and register.
     Delete { name: Name },
-    /// Registers a journal into which the running `node` has copied its classic `queues`.
+    /// Registers a journal into which the running `node` has copied its classic `queues`. Only
+    /// version 0.4.0 proposes it.
     Import { name: Name, uid: Name, node: u64, queues: Vec<QueueId> },
     /// Takes the next step in moving a copy. If `from` has the only one, `to` becomes a temporary
     /// backup. Otherwise `from` must be passive, and is removed; unless the backup was temporary

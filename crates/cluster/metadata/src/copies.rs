@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 
 use crate::command::DeclareQueue;
 use crate::objects::policy::Policy;
-use crate::objects::queue::{Queue, QueueKind};
+use crate::objects::queue::{Location, Queue, QueueKind};
 use crate::state::State;
 
 pub const MODE_KEY: &str = "ha-mode";
@@ -80,6 +80,27 @@ impl State {
         };
         let copies = requested(vhost.policies_of(queue), default);
         self.within_nodes(copies).max(copies.min(MIN_GROUP_SIZE))
+    }
+
+    /// Whether a classic queue should become a Raft group, and enough nodes can store one. `default` is
+    /// `classic_queue.group_size`.
+    pub fn needs_conversion(&self, queue: &Queue, default: u64) -> bool {
+        self.is_convertible(queue)
+            && self.version() >= V2
+            && self.storing_node_count() >= MIN_GROUP_SIZE
+            && self.target_copies(queue, default) > 1
+    }
+
+    /// Whether a queue is durable and stored only on its home node, and not in a journal that an
+    /// operator has chosen.
+    pub fn is_convertible(&self, queue: &Queue) -> bool {
+        match queue.location() {
+            Location::Node(_) => queue.durable,
+            Location::Pair(name) => self
+                .journal(name)
+                .is_some_and(|it| it.is_from_retirement() && it.nodes().eq([queue.home])),
+            Location::RaftGroup => false,
+        }
     }
 
     /// The number of copies with which a classic queue starts.

@@ -20,6 +20,11 @@ pub(crate) struct Feature {
 /// The features above the initial version, newest first.
 const FEATURES: &[Feature] = &[
     Feature {
+        name: "conversions of classic queues",
+        version: model::version::V2,
+        is_used_by: |command| matches!(command, Command::Convert(_)),
+    },
+    Feature {
         name: "ha-mode policies",
         version: model::version::V2,
         is_used_by: |command| {

@@ -4,6 +4,7 @@
 //! indexes, the routing table and the store records consistent with each other.
 
 mod bootstrap;
+mod conversion;
 mod coordination;
 mod exchanges;
 mod journals;
@@ -144,6 +145,7 @@ impl State {
             Command::ForceShrink(member) => self.force_shrink(member, out)?,
             Command::RemoveMember(member) => self.remove_member(member, out),
             Command::WithdrawMember(member) => self.withdraw_member(member, out),
+            Command::Convert(change) => self.convert(change, out)?,
             Command::Coordinate(change) => self.coordinate(change, out)?,
             Command::ChangeJournal(change) => self.change_journal(change, out)?,
         }

@@ -22,7 +22,6 @@ mod admin;
 mod audit;
 pub mod cli;
 mod definitions;
-mod evacuation;
 pub mod limits;
 mod listeners;
 pub mod logging;

@@ -9,6 +9,7 @@ use cluster::Cluster;
 use cluster::metadata_store::MetadataStore;
 use cluster::resource_alarms::ResourceAlarms;
 use config::{Config, Limits};
+use converter::Converter;
 use futures_util::future::BoxFuture;
 use gateway::context::{GatewayContext, ReplicaHealth};
 use journal::journal::Journal;
@@ -97,10 +98,17 @@ pub(crate) struct Node {
     pub(crate) has_started: AtomicBool,
     /// Whether the node is in maintenance mode.
     pub(crate) maintenance: watch::Sender<bool>,
-    pub(crate) evacuation: watch::Sender<crate::evacuation::Evacuation>,
+    pub(crate) converter: Converter,
 }
 
 impl Node {
+    /// The bytes that the node can store before it raises a disk alarm.
+    pub(crate) fn disk_headroom(&self) -> u64 {
+        let free = self.usage.borrow().disk_free;
+        let headroom = free.saturating_sub(self.resource_limits.borrow().disk_free_limit);
+        if self.resource_alarms.local_alarms().disk { 0 } else { headroom }
+    }
+
     pub(crate) fn cluster_name(&self) -> String {
         cluster_name(&self.router.state(), &self.config)
     }

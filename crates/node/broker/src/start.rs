@@ -8,11 +8,11 @@
 
 mod ballast;
 mod integrity;
+mod interrupted;
 pub(crate) mod join_file;
 mod launch;
 mod local_metadata;
 mod metadata_group;
-pub(crate) mod move_queues;
 pub(crate) mod recover;
 pub(crate) mod reincarnate;
 

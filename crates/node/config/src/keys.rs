@@ -238,7 +238,7 @@ settings! {
         /// Number of copies of a durable classic queue, once that many nodes can store queues.
         /// Must be odd. The policy key ha-mode overrides it. Exclusive queues and MQTT sessions
         /// have one copy. Lowering it removes no copies.
-        group_size: u64 = 1, count(1, 255), reloadable;
+        group_size: u64 = 3, count(1, 255), reloadable;
     }
 
     quorum_queues: QuorumQueues in "quorum_queue." {

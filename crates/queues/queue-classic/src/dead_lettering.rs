@@ -28,6 +28,9 @@ impl ClassicQueue {
     /// Forwards dead letters, releases those that are finished, and marks the rest in the journal
     /// so that a restart does not make them ready again. Called at the end of a batch.
     pub(crate) fn flush_dead_letters(&mut self, cx: &mut ShardContext) {
+        if self.stage.is_frozen() {
+            return;
+        }
         self.release_finished(cx);
         self.pump_dead_letters(cx);
         self.release_finished(cx);

@@ -19,7 +19,7 @@ use queue_shard::rpc::response::Reply;
 
 use super::outgoing::{NextDelivery, PendingDelivery, Recipient};
 use super::{ClassicQueue, IncomingMessage};
-use crate::holders::Consumer;
+use crate::holders::{Consumer, Fetched};
 use crate::local_queues::ClassicEvent;
 
 /// Limits for a single journal read.
@@ -66,23 +66,26 @@ impl ClassicQueue {
         );
         match recipient {
             Recipient::Consumer(id) => {
-                let Some(Consumer { outbox, view, .. }) = self.holders.consumer(id) else {
+                let Some(Consumer { outbox, spec, .. }) = self.holders.consumer(id) else {
                     return;
                 };
-                if view.no_ack {
+                if spec.acks.no_ack() {
                     self.stats.counters.delivered_no_ack += 1;
                 } else {
                     self.stats.counters.delivered += 1;
                 }
                 self.stats.counters.redelivered += u64::from(redelivered);
-                let (channel, consumer, queue) = (view.channel, Some(id), self.spec.id);
+                let (channel, consumer, queue) = (spec.channel, Some(id), self.spec.id);
                 let delivery = Delivery { channel, consumer, queue, seq, redelivered, message };
                 tracing::trace!(target: "message_path", "deliver");
                 cx.outboxes.push(*outbox, Event::Deliver(delivery));
             }
             Recipient::Get { connection, remaining, reply_to, .. } => {
+                let command = reply_to.remote_command();
                 if reply_to.try_send(Reply::GetOk { seq, redelivered, message, remaining }) {
-                    self.holders.on_fetched(connection, seq);
+                    let get =
+                        Fetched { connection, command, redelivered, delivery_count, remaining };
+                    self.holders.on_fetched(seq, get);
                 } else {
                     // The connection has closed and will never settle the message.
                     let outcome = Settlement::Client(request::Outcome::Return);

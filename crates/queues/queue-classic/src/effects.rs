@@ -34,7 +34,7 @@ impl ClassicQueue {
             match effect {
                 Effect::Deliver { consumer, seq, redelivered, delivery_count } => {
                     let Some(subscribed) = self.holders.consumer(consumer) else { continue };
-                    let no_ack = subscribed.is_untracked;
+                    let no_ack = subscribed.is_untracked();
                     let recipient = Recipient::Consumer(consumer);
                     let pending =
                         PendingDelivery { seq, redelivered, delivery_count, no_ack, recipient };
@@ -53,7 +53,7 @@ impl ClassicQueue {
                         self.cache_body(arrived);
                     }
                     self.forwarder.push(seq, Cause::DeadLetter(reason));
-                    if self.spec.durable || self.is_moving() {
+                    if self.spec.durable || self.spec.keeps_transient {
                         self.persistence.on_dead_letter(seq);
                     }
                 }

@@ -5,19 +5,22 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use client_api::request::{ChannelId, Error, Event, Outcome};
 use model::id::{ConnectionId, ConsumerId, Seq};
+use model::sequencing::NodeBoot;
 use queue_core::command::{Command as CoreCommand, Detach, Reply as CoreReply};
+use queue_core::queue::Queue;
 use queue_core::queue::browse::HolderId;
 use queue_core::settings::Semantics;
 use queue_shard::command::{ConsumeRequest, ConsumeResult, MoveCommand, MoveStep, Settlement};
 use queue_shard::context::{ReaperRequest, ShardContext};
+use queue_shard::conversion::RunningQueue;
 use queue_shard::credit::BaseCredit;
 use queue_shard::discards::DiscardReason;
-use queue_shard::outboxes::OutboxId;
-use queue_shard::rpc::command::{self, AckMode, SeqRange};
+use queue_shard::outboxes::{OutboxId, Outboxes};
+use queue_shard::rpc::client::QueueClient;
+use queue_shard::rpc::command::{self, AckMode, ConsumerSpec, GetDelivery, SeqRange};
 use queue_shard::rpc::reply_to::ReplyTo;
 use queue_shard::rpc::response::Reply;
 use queue_shard::unacknowledged::Holder;
-use queue_shard::view::ConsumerView;
 
 use super::ClassicQueue;
 use crate::outgoing::PendingDelivery;
@@ -27,41 +30,57 @@ use crate::paging::Request;
 #[derive(Debug)]
 pub(super) struct Consumer {
     pub(super) outbox: OutboxId,
-    pub(super) view: ConsumerView,
+    pub(super) spec: Box<ConsumerSpec>,
+    credit: BaseCredit,
+}
+
+impl Consumer {
     /// Whether its messages leave the queue as they are delivered. A `no_ack` consumer on another
     /// node is tracked, and that node acknowledges what it receives.
-    pub(super) is_untracked: bool,
-    _credit: BaseCredit,
+    pub(super) fn is_untracked(&self) -> bool {
+        self.spec.acks == AckMode::Untracked
+    }
+}
+
+/// A reply to `basic.get`, which a Raft group that continues the queue may have to repeat.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Fetched {
+    pub(super) connection: ConnectionId,
+    /// See [`ReplyTo::remote_command`].
+    pub(super) command: Option<(NodeBoot, u64)>,
+    pub(super) redelivered: bool,
+    pub(super) delivery_count: u32,
+    pub(super) remaining: u64,
 }
 
 /// The consumers of a queue, and the connection that holds each unsettled message. The state machine
 /// knows no connections, so this tells it what to requeue when one ends.
 #[derive(Debug, Default)]
 pub(super) struct Holders {
-    /// Includes those in `cancelling`. Boxed, because the first entry allocates room for eleven.
-    consumers: BTreeMap<ConsumerId, Box<Consumer>>,
+    /// Includes those in `cancelling`.
+    consumers: BTreeMap<ConsumerId, Consumer>,
     /// The cancelled consumers that still have pending deliveries. The reply says whether the queue
     /// must be auto-deleted.
     cancelling: Vec<(ConsumerId, ReplyTo)>,
     /// Whether the reply to the last of `cancelling` must ask for the auto-delete.
     is_auto_delete_deferred: bool,
     /// Cancelled consumers that may still hold unsettled messages.
-    cancelled: Vec<(ConsumerId, ConnectionId)>,
+    cancelled: Vec<ConsumerSpec>,
     /// The messages that were sent in reply to `basic.get`.
-    gets: BTreeMap<Seq, ConnectionId>,
-    /// The messages that moves have acquired.
-    moves: BTreeMap<Seq, ConnectionId>,
+    gets: BTreeMap<Seq, Fetched>,
+    /// The messages that moves have acquired, each with the node of its connection if that is another.
+    moves: BTreeMap<Seq, (Option<NodeBoot>, ConnectionId)>,
     /// Whether the queue has missed confirmed messages, and has had no consumer to tell.
     has_unreported_gap: bool,
 }
 
 impl Holders {
     pub(super) fn consumer(&self, id: ConsumerId) -> Option<&Consumer> {
-        self.consumers.get(&id).map(Box::as_ref)
+        self.consumers.get(&id)
     }
 
-    pub(super) fn consumers(&self) -> impl ExactSizeIterator<Item = &ConsumerView> {
-        self.consumers.values().map(|consumer| &consumer.view)
+    pub(super) fn consumers(&self) -> impl ExactSizeIterator<Item = &ConsumerSpec> {
+        self.consumers.values().map(|consumer| &*consumer.spec)
     }
 
     /// Whether a cancelled consumer is still being sent its messages.
@@ -69,8 +88,71 @@ impl Holders {
         !self.cancelling.is_empty()
     }
 
-    pub(super) fn on_fetched(&mut self, connection: ConnectionId, seq: Seq) {
-        self.gets.insert(seq, connection);
+    pub(super) fn on_fetched(&mut self, seq: Seq, get: Fetched) {
+        self.gets.insert(seq, get);
+    }
+
+    fn fetched_by(&self, seq: Seq) -> Option<ConnectionId> {
+        self.gets.get(&seq).map(|get| get.connection)
+    }
+
+    fn acquired_by(&self, seq: Seq) -> Option<ConnectionId> {
+        self.moves.get(&seq).map(|(_, connection)| *connection)
+    }
+
+    /// Adds the holders to the state for a Raft group. This node is `local`.
+    pub(super) fn export(&self, local: NodeBoot, running: &mut RunningQueue) {
+        for consumer in self.consumers.values() {
+            let mut spec = ConsumerSpec::clone(&consumer.spec);
+            if consumer.is_untracked() {
+                spec.track();
+                let timeout = spec.to_subscription(Semantics::Classic, 0).timeout;
+                running.queue.track_deliveries(spec.consumer, timeout);
+            }
+            running.subscriptions.push(spec);
+        }
+        let holds = |spec: &&ConsumerSpec| running.queue.unsettled_count_for(spec.consumer) > 0;
+        running.cancelled = self.cancelled.iter().filter(holds).cloned().collect();
+        for (&seq, &Fetched { connection, command, redelivered, delivery_count, remaining }) in
+            &self.gets
+        {
+            // No command has the number 0.
+            let (sender, number) = command.unwrap_or((local, 0));
+            running.gets.push(GetDelivery {
+                sender,
+                number,
+                connection,
+                seq,
+                redelivered,
+                delivery_count,
+                remaining,
+                no_ack: false,
+            });
+        }
+        for (&seq, &(node, connection)) in &self.moves {
+            running.moves.push((seq, (node.unwrap_or(local), connection)));
+        }
+    }
+
+    /// Passes the consumers of the node of `client` to it, and drops the others.
+    pub(super) fn hand_over(
+        self,
+        outboxes: &mut Outboxes,
+        queue: &Queue,
+        mut client: Option<&mut QueueClient>,
+    ) {
+        let subscribed =
+            self.consumers.into_values().map(|it| (it.spec, Some((it.outbox, it.credit))));
+        let cancelled =
+            self.cancelled.into_iter().filter(|it| queue.unsettled_count_for(it.consumer) > 0);
+        for (spec, subscription) in subscribed.chain(cancelled.map(|it| (Box::new(it), None))) {
+            if let Some(client) = client.as_mut().filter(|it| it.local_boot() == spec.node_boot) {
+                let unsettled = queue.unsettled_deliveries(spec.consumer).map(|it| it.seq);
+                client.adopt_consumer(spec, subscription, unsettled);
+            } else if let Some((outbox, _)) = subscription {
+                outboxes.release(outbox);
+            }
+        }
     }
 
     /// Removes the fetched messages that `connection` does not hold from `ranges`. A failover or a
@@ -83,7 +165,7 @@ impl Holders {
                 continue;
             }
             let gets = self.gets.range(range.first..).take_while(|(seq, _)| **seq <= range.last);
-            for (&seq, _) in gets.filter(|(_, holder)| **holder == connection) {
+            for (&seq, _) in gets.filter(|(_, get)| get.connection == connection) {
                 command::push_seq(&mut held, None, seq);
             }
         }
@@ -112,18 +194,22 @@ impl Holders {
     pub(super) fn describe(&self, holder: HolderId, seq: Seq) -> Holder {
         let consumer = match holder {
             HolderId::Consumer(consumer) => consumer,
-            HolderId::Get => return Holder::Get { connection: self.gets.get(&seq).map(|id| id.0) },
+            HolderId::Get => {
+                return Holder::Get { connection: self.fetched_by(seq).map(|id| id.0) };
+            }
             HolderId::Move => return Holder::Move,
         };
-        let Some(Consumer { view, .. }) = self.consumer(consumer) else {
-            let cancelled = self.cancelled.iter().find(|(id, _)| *id == consumer);
-            return Holder::CancelledConsumer { connection: cancelled.map(|(_, id)| id.0) };
+        let Some(Consumer { spec, .. }) = self.consumer(consumer) else {
+            let cancelled = self.cancelled.iter().find(|spec| spec.consumer == consumer);
+            return Holder::CancelledConsumer {
+                connection: cancelled.map(|spec| spec.connection.0),
+            };
         };
         Holder::Consumer {
-            connection: view.connection.0,
-            channel: view.channel,
-            tag: view.tag.clone(),
-            user: view.user.to_string(),
+            connection: spec.connection.0,
+            channel: spec.channel,
+            tag: spec.tag.clone(),
+            user: spec.user.clone(),
         }
     }
 }
@@ -139,7 +225,6 @@ impl ClassicQueue {
             let (channel, error) = (spec.channel, self.gap_error());
             return connection.sink.post_one(Event::CloseChannel { channel, error });
         }
-        let is_untracked = spec.acks == AckMode::Untracked;
         let subscription = spec.to_subscription(Semantics::Classic, cx.consumer_window);
         let reply =
             self.state_machine.apply(cx.now, CoreCommand::Consume(subscription), &mut cx.effects);
@@ -148,25 +233,11 @@ impl ClassicQueue {
             self.apply_effects(cx, None);
             return;
         }
-        let timeout = spec.timeout.or(self.state_machine.settings().consumer_timeout);
-        let view = ConsumerView {
-            id: spec.consumer,
-            connection: spec.connection,
-            channel: spec.channel,
-            tag: spec.tag,
-            no_ack: spec.acks.no_ack(),
-            exclusive: spec.exclusive,
-            prefetch: spec.flow.prefetch(),
-            arguments: spec.arguments,
-            user: spec.user.into(),
-            timeout: timeout.map(|timeout| timeout.0),
-        };
-        let outbox = cx.outboxes.acquire(&connection);
-        let consumer = Consumer { outbox, view, is_untracked, _credit: credit };
-        self.holders.consumers.insert(spec.consumer, Box::new(consumer));
+        let (id, outbox) = (spec.consumer, cx.outboxes.acquire(&connection));
+        self.holders.consumers.insert(id, Consumer { outbox, spec: Box::new(spec), credit });
         // The reply precedes the first deliveries, which are flushed at the end of the batch.
         if !reply_to.try_send(Reply::Consumed(ConsumeResult::Subscribed)) {
-            self.detach(cx, &Detach { consumers: [spec.consumer].into(), ..Detach::default() });
+            self.detach(cx, &Detach { consumers: [id].into(), ..Detach::default() });
             return;
         }
         self.apply_effects(cx, None);
@@ -175,10 +246,11 @@ impl ClassicQueue {
     /// Handles `basic.cancel`. Assigned but unsent messages are requeued. An untracked consumer
     /// instead receives them before the reply, because the state machine has already removed them.
     pub fn cancel(&mut self, cx: &mut ShardContext, consumer: ConsumerId, reply_to: ReplyTo) {
-        let Some(&Consumer { ref view, is_untracked, .. }) = self.holders.consumer(consumer) else {
+        let Some(subscribed) = self.holders.consumer(consumer) else {
             return reply_to.send(Reply::Cancelled(false));
         };
-        let connection = view.connection;
+        let (spec, is_untracked) =
+            (ConsumerSpec::clone(&subscribed.spec), subscribed.is_untracked());
         let mut unsent = Vec::new();
         if !is_untracked {
             for (seq, _) in self.outgoing.remove_consumers(|id| id == consumer) {
@@ -194,9 +266,9 @@ impl ClassicQueue {
         if !unsent.is_empty() {
             self.settle(cx, &unsent, Settlement::Client(Outcome::Return));
         }
-        self.holders.cancelled.retain(|(id, _)| self.state_machine.unsettled_count_for(*id) > 0);
+        self.holders.cancelled.retain(|it| self.state_machine.unsettled_count_for(it.consumer) > 0);
         if self.state_machine.unsettled_count_for(consumer) > 0 {
-            self.holders.cancelled.push((consumer, connection));
+            self.holders.cancelled.push(spec);
         }
         self.finish_cancellations(cx);
     }
@@ -235,13 +307,14 @@ impl ClassicQueue {
         let MoveCommand { connection, step, mut seqs } = command;
         self.stats.last_used_at = cx.now;
         seqs.retain(|&seq| {
-            let is_held = self.holders.moves.get(&seq) == Some(&connection);
+            let is_held = self.holders.acquired_by(seq) == Some(connection);
             match step {
                 MoveStep::Acquire if !is_held => {
                     let acquire = CoreCommand::Acquire { seq };
                     let reply = self.state_machine.apply(cx.now, acquire, &mut cx.effects);
                     if reply == CoreReply::Acquired {
-                        self.holders.moves.insert(seq, connection);
+                        let node = reply_to.remote_command().map(|(node, _)| node);
+                        self.holders.moves.insert(seq, (node, connection));
                     }
                     reply == CoreReply::Acquired
                 }
@@ -275,8 +348,8 @@ impl ClassicQueue {
     ) {
         self.paging.cancel(|request| request.is_move_by(connection));
         // After a failover or a broken link another connection may have fetched the message.
-        detach.gets.retain(|seq| self.holders.gets.get(seq) == Some(&connection));
-        detach.acquired.retain(|seq| self.holders.moves.get(seq) == Some(&connection));
+        detach.gets.retain(|seq| self.holders.fetched_by(*seq) == Some(connection));
+        detach.acquired.retain(|seq| self.holders.acquired_by(*seq) == Some(connection));
         self.detach(cx, &detach);
     }
 
@@ -293,7 +366,7 @@ impl ClassicQueue {
         for &consumer in &detach.consumers {
             self.remove_consumer(cx, consumer);
         }
-        self.holders.cancelled.retain(|(id, _)| !detach.consumers.contains(id));
+        self.holders.cancelled.retain(|it| !detach.consumers.contains(&it.consumer));
         // Unsent `no_ack` messages are already settled, so they are lost with the channel.
         for (seq, _) in unsent.into_iter().filter(|(_, retained)| *retained) {
             let message = self.bodies.get(seq).map(|body| &body.message);
@@ -345,16 +418,14 @@ impl ClassicQueue {
         failed: bool,
     ) {
         self.paging.cancel(|request| request.connection().is_some_and(&is_closed));
-        let live =
-            self.holders.consumers.iter().map(|(id, consumer)| (*id, consumer.view.connection));
-        let consumers = live.chain(self.holders.cancelled.iter().copied());
+        let consumers = self.holders.consumers().chain(&self.holders.cancelled);
         let consumers =
-            consumers.filter_map(|(id, holder)| is_closed(holder).then_some(id)).collect();
-        let sent = self.holders.gets.iter().map(|(seq, holder)| (*seq, *holder));
+            consumers.filter(|it| is_closed(it.connection)).map(|it| it.consumer).collect();
+        let sent = self.holders.gets.iter().map(|(seq, get)| (*seq, get.connection));
         let gets = sent.chain(self.outgoing.gets());
         let gets = gets.filter_map(|(seq, holder)| is_closed(holder).then_some(seq)).collect();
         self.outgoing.take(&gets).into_iter().for_each(PendingDelivery::cancel);
-        let acquired = self.holders.moves.iter().filter(|(_, holder)| is_closed(**holder));
+        let acquired = self.holders.moves.iter().filter(|(_, (_, holder))| is_closed(*holder));
         let acquired = acquired.map(|(seq, _)| *seq).collect();
         self.detach(cx, &Detach { consumers, gets, acquired, failed });
     }
@@ -372,7 +443,7 @@ impl ClassicQueue {
         event: impl FnOnce(ChannelId) -> Event,
     ) {
         if let Some(recipient) = self.holders.consumer(consumer) {
-            cx.outboxes.push(recipient.outbox, event(recipient.view.channel));
+            cx.outboxes.push(recipient.outbox, event(recipient.spec.channel));
         }
     }
 
@@ -383,14 +454,15 @@ impl ClassicQueue {
         returned: u64,
     ) {
         let Some(recipient) = self.holders.consumer(consumer) else { return };
-        let timeout = recipient.view.timeout.unwrap_or_default();
+        let timeout = recipient.spec.timeout.or(self.spec.settings.consumer_timeout());
+        let timeout = timeout.map_or(0, |timeout| timeout.0);
         tracing::warn!(
-            queue = %self.spec.name, vhost = %self.spec.vhost, consumer = %recipient.view.tag,
+            queue = %self.spec.name, vhost = %self.spec.vhost, consumer = %recipient.spec.tag,
             returned, timeout_ms = timeout,
             "consumer did not acknowledge deliveries in time; acknowledge sooner or \
              increase the consumer timeout"
         );
-        let channel = recipient.view.channel;
+        let channel = recipient.spec.channel;
         let error = Error::ack_timeout(channel, timeout);
         cx.outboxes.push(recipient.outbox, Event::ConsumerTimedOut { channel, consumer, error });
     }

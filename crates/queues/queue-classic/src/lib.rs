@@ -17,6 +17,7 @@
 //! To preserve order, all deliveries go through `outgoing` while it is not empty.
 
 mod browse;
+pub mod conversion;
 mod dead_lettering;
 mod delivery;
 mod effects;
@@ -48,9 +49,10 @@ use queue_shard::rpc::reply_to::ReplyTo;
 use queue_shard::rpc::response::Reply;
 use queue_shard::spec::QueueSpec;
 
+use crate::conversion::Stage;
 use crate::delivery::BodyReads;
 use crate::holders::Holders;
-use crate::local_queues::{CopyStage, Schedule};
+use crate::local_queues::Schedule;
 use crate::outgoing::{DeliveryQueue, PendingDelivery, Recipient};
 use crate::paging::{Paging, Request};
 use crate::persistence::Persistence;
@@ -99,7 +101,7 @@ pub struct ClassicQueue {
     forwarder: Forwarder,
     stats: Statistics,
     schedule: Schedule,
-    copy_stage: CopyStage,
+    stage: Stage,
 }
 
 impl ClassicQueue {
@@ -119,7 +121,7 @@ impl ClassicQueue {
             forwarder: Forwarder::default(),
             stats: Statistics::new(now),
             schedule: Schedule::default(),
-            copy_stage: CopyStage::Idle,
+            stage: Stage::Serving,
         }
     }
 
@@ -284,13 +286,6 @@ impl ClassicQueue {
         self.persistence.discard_changes();
     }
 
-    /// Drops a queue that continues in a named journal, with which its consumers resubscribe.
-    fn hand_over(&mut self, cx: &mut ShardContext) {
-        self.stop(cx);
-        self.forwarder = Forwarder::default();
-        self.drop_if_forwarded(cx);
-    }
-
     /// Drops a deleted queue's keyspace and returns `true` once all dead letters are
     /// forwarded. Until then the shard must keep calling [`ClassicQueue::on_read`] and
     /// [`ClassicQueue::on_dead_lettered`].
@@ -331,6 +326,9 @@ impl ClassicQueue {
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Timestamp> {
+        if self.stage.is_sealed() {
+            return None;
+        }
         let marking = self.persistence.has_unmarked_dead_letters().then_some(Timestamp(0));
         let deadlines = [self.state_machine.next_deadline(), self.forwarder.deadline(), marking];
         deadlines.into_iter().flatten().min()

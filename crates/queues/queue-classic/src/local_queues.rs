@@ -28,6 +28,7 @@ use queue_shard::command::{
 use queue_shard::context::{ReaperRequest, ShardContext};
 use queue_shard::queue_type::{Enqueued, Publisher, QueueType};
 use queue_shard::read_retry::READ_RETRY_DELAY;
+use queue_shard::rpc::client::QueueClient;
 use queue_shard::rpc::command::QueueCommand;
 use queue_shard::rpc::reply_to::ReplyTo;
 use queue_shard::rpc::response::Reply;
@@ -36,6 +37,7 @@ use queue_shard::spec::QueueSpec;
 use queue_shard::view::QueueView;
 
 use self::DeletedQueue::{Removed, Stopped, Stopping};
+use crate::conversion::Step;
 use crate::paging::PagesRead;
 use crate::persistence::MessageScan;
 use crate::remote_clients::RemoteClients;
@@ -51,24 +53,13 @@ pub enum ClassicEvent {
     PagesRead(PagesRead),
     /// The delay after a failed read of pages has passed.
     RetryPages,
-    SetCopyStage(CopyStage),
+    Convert(Step),
     /// Lists the stored messages starting at `from`. Runs at the end of a batch.
     Scan {
         from: Seq,
         max_records: usize,
         callback: ScanCallback,
     },
-}
-
-/// How far a running queue has been copied into a named journal.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CopyStage {
-    Idle,
-    /// The queue writes its transient messages to the journal too.
-    Copying,
-    /// The queue also takes no message and ignores other nodes, which resend their commands. The
-    /// copy thus stays complete.
-    Sealed,
 }
 
 impl InternalEvent for ClassicEvent {}
@@ -97,7 +88,7 @@ impl std::fmt::Debug for ScanCallback {
 pub(super) struct Schedule {
     /// Whether the queue is flushed at the end of the batch.
     is_dirty: bool,
-    deadline: Option<Timestamp>,
+    pub(super) deadline: Option<Timestamp>,
 }
 
 /// The state of a queue whose deletion is in progress.
@@ -316,19 +307,9 @@ impl ClassicQueues {
             }
             (ClassicEvent::PagesRead(read), Some(queue)) => queue.on_pages_read(cx, read),
             (ClassicEvent::RetryPages, Some(queue)) => queue.paging.on_retry_due(),
-            (ClassicEvent::SetCopyStage(stage), Some(queue)) => {
-                queue.copy_stage = stage;
-                queue.spill_if_moving(cx);
-            }
+            (ClassicEvent::Convert(step), _) => self.convert(cx, id, step),
             (_, None) => {}
         }
-    }
-
-    fn hand_over(&mut self, cx: &mut ShardContext, id: QueueId) {
-        let Some(mut queue) = self.queues.remove(&id) else { return };
-        cx.unschedule(id, queue.schedule.deadline);
-        queue.hand_over(cx);
-        self.remote_clients.remove_queue(id);
     }
 
     /// Moves a live queue to `state` once [`ClassicQueue::delete`] has succeeded.
@@ -348,7 +329,10 @@ impl ClassicQueues {
 
 impl QueueType for ClassicQueues {
     fn accepts(&self, spec: &QueueSpec) -> bool {
-        self.is_paired || spec.placement.is_local(self.transport.local_boot().node)
+        if self.is_paired {
+            return !spec.placement.is_group();
+        }
+        spec.placement.is_local(self.transport.local_boot().node)
     }
 
     fn open(&mut self, cx: &mut ShardContext, spec: QueueSpec) {
@@ -362,6 +346,19 @@ impl QueueType for ClassicQueues {
         self.mark_dirty(cx, id);
     }
 
+    fn hand_over(&mut self, cx: &mut ShardContext, spec: &QueueSpec) -> Option<QueueClient> {
+        // The connections of this node reach a named journal through a client already.
+        let has_local_consumers = !self.is_paired && self.queues.contains_key(&spec.id);
+        let mut client = has_local_consumers
+            .then(|| QueueClient::for_former_home(spec, self.transport.local_boot(), cx.now));
+        self.drop_converted(cx, spec.id, client.as_mut());
+        client
+    }
+
+    fn take_over(&mut self, _: &mut ShardContext, _: QueueId, _: QueueClient) {
+        unreachable!("no queue changes from another type to one copy");
+    }
+
     fn publish(
         &mut self,
         cx: &mut ShardContext,
@@ -369,11 +366,8 @@ impl QueueType for ClassicQueues {
         enqueue: Enqueue,
     ) -> Enqueued {
         let (refusal, needs_sync) = match self.mark_dirty(cx, enqueue.queue) {
-            Some(queue) if queue.copy_stage == CopyStage::Sealed => {
-                if enqueue.is_forwarded() {
-                    return Enqueued::Deferred { bytes: 0 };
-                }
-                (Some(FlowReason::QueueUnavailable.of_queue(&queue.spec.name)), false)
+            Some(queue) if queue.stage.is_sealed() => {
+                return queue.hold_publish(publisher, enqueue);
             }
             Some(queue) => {
                 let Published { accepted, needs_sync } =
@@ -398,14 +392,8 @@ impl QueueType for ClassicQueues {
     }
 
     fn handle(&mut self, cx: &mut ShardContext, id: QueueId, op: QueueOp) {
+        let Some(op) = self.hold_if_sealed(cx, id, op) else { return };
         match op {
-            // The copy of a sealed queue would undo a removal.
-            QueueOp::RemoteCommands { .. }
-            | QueueOp::Request(
-                QueueCommand::Purge | QueueCommand::Delete(_) | QueueCommand::Move(_),
-                _,
-            ) if self.queues.get(&id).is_some_and(|it| it.copy_stage == CopyStage::Sealed) => {}
-            QueueOp::Configure(spec) if !self.accepts(&spec) => self.hand_over(cx, id),
             QueueOp::Request(command, reply_to) => self.on_request(cx, id, command, reply_to),
             QueueOp::RemoteCommands { batch } => self.on_remote_commands(cx, id, batch),
             QueueOp::Consume(consume) => match self.mark_dirty(cx, id) {

@@ -24,6 +24,7 @@ use queue_shard::rpc::reply_to::ReplyTo;
 use queue_shard::rpc::response::Reply;
 
 use super::ClassicQueue;
+use crate::conversion::Stage;
 use crate::local_queues::ClassicEvent;
 use crate::persistence::StoredMeta;
 
@@ -80,6 +81,10 @@ impl Paging {
     /// Repeats a request after the next read.
     pub(crate) fn defer(&mut self, request: Request) {
         self.waiting.push(request);
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        !self.is_reading && self.waiting.is_empty()
     }
 
     /// Lets the end of the batch repeat a failed read.
@@ -157,9 +162,12 @@ impl ClassicQueue {
     /// Pages out what is not needed, and starts to load what is. `scans` are the starts of the
     /// scans that run at the end of this batch.
     pub(crate) fn update_pages(&mut self, cx: &mut ShardContext, scans: &[Seq]) {
-        self.state_machine.set_resident_messages(cx.resident_messages);
+        // A Raft group keeps the metadata of all messages in memory.
+        let is_paged = matches!(self.stage, Stage::Serving);
+        let resident = if is_paged { cx.resident_messages } else { usize::MAX };
+        self.state_machine.set_resident_messages(resident);
         // A page that was loaded for a scan must stay until the scan has run.
-        if scans.iter().all(|from| self.pages_around(*from).next().is_some()) {
+        if is_paged && scans.iter().all(|from| self.pages_around(*from).next().is_some()) {
             self.bodies.on_synced(cx.durable_lsn);
             let is_stored = |seqs| self.bodies.is_journalled(&seqs);
             self.state_machine.page_out(self.bodies.durable_up_to(), is_stored);

@@ -20,7 +20,6 @@ use queue_shard::spec::QueueSpec;
 
 use super::ClassicQueue;
 use crate::gaps::SeqGaps;
-use crate::local_queues::CopyStage;
 
 /// Record metadata is the state machine's `MessageMeta` followed by a little-endian `u32`, the arrival
 /// time in seconds since [`ARRIVAL_EPOCH`].
@@ -311,7 +310,7 @@ impl ClassicQueue {
         // Otherwise one large message in an idle queue could use up the budget of the shard.
         let held = self.bodies.usage().memory_only + u64::from(entry.bytes);
         let consumers = self.state_machine.consumer_count();
-        if !durable && !self.is_moving() && !cx.should_spill(held, consumers > 0) {
+        if !durable && !self.spec.keeps_transient && !cx.should_spill(held, consumers > 0) {
             return false;
         }
         let mut meta = self.state_machine.initial_meta(cx.now, entry);
@@ -330,14 +329,10 @@ impl ClassicQueue {
         true
     }
 
-    /// Whether the queue is about to continue from its records, which must then be complete.
-    pub(crate) fn is_moving(&self) -> bool {
-        self.spec.keeps_transient || self.copy_stage != CopyStage::Idle
-    }
-
-    /// Adds the messages that are only in memory to the next write, if the queue is moving.
+    /// Adds the messages that are only in memory to the next write, if the queue is about to
+    /// continue from its records.
     pub(crate) fn spill_if_moving(&mut self, cx: &mut ShardContext) {
-        if !self.is_moving() || self.bodies.memory_only().messages == 0 {
+        if !self.spec.keeps_transient || self.bodies.memory_only().messages == 0 {
             return;
         }
         let (keyspace, last) = (self.keyspace(), Seq(self.persistence.last_seq));

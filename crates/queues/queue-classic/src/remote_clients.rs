@@ -11,6 +11,7 @@
 //! commands before that batch's number.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
@@ -22,6 +23,7 @@ use queue_shard::command::{ConfirmTarget, ConsumeRequest, Content, Enqueue, Move
 use queue_shard::confirms::{PendingConfirms, RemoteResponse};
 use queue_shard::connection_handle::ConnectionHandle;
 use queue_shard::context::ShardContext;
+use queue_shard::conversion::SenderProgress;
 use queue_shard::credit::BaseCredit;
 use queue_shard::event_sink::{EventSink, RemoteEventSink};
 use queue_shard::queue_type::QueueType;
@@ -79,13 +81,26 @@ impl RemoteClients {
         self.progress.retain(|(_, peer), _| peer.node != current.node || *peer == current);
     }
 
+    /// The applied commands of each sender to `queue`.
+    pub(super) fn senders(&self, queue: QueueId) -> Vec<SenderProgress> {
+        let progress = self.progress.range(all_senders(queue));
+        let describe = |(&(_, sender), &Progress { last_applied, after_refusal, .. })| {
+            SenderProgress { sender, last_applied, after_refusal }
+        };
+        progress.map(describe).collect()
+    }
+
     /// Drops the state of a deleted queue.
     pub(super) fn remove_queue(&mut self, queue: QueueId) {
         let range = (queue, NodeId(0))..=(queue, NodeId(u64::MAX));
         self.connection_prefixes.extract_if(range, |_, _| true).for_each(drop);
-        let bound = |value| (queue, NodeBoot { node: NodeId(value), boot: value });
-        self.progress.extract_if(bound(0)..=bound(u64::MAX), |_, _| true).for_each(drop);
+        self.progress.extract_if(all_senders(queue), |_, _| true).for_each(drop);
     }
+}
+
+fn all_senders(queue: QueueId) -> RangeInclusive<(QueueId, NodeBoot)> {
+    let bound = |value| (queue, NodeBoot { node: NodeId(value), boot: value });
+    bound(0)..=bound(u64::MAX)
 }
 
 /// Sends the events of a consumer to its node.
@@ -382,10 +397,17 @@ impl ClassicQueues {
         let clients = self.remote_clients.connection_prefixes.keys();
         let lost: Vec<_> = clients.filter(|(_, peer)| *peer == node).copied().collect();
         for (queue, _) in lost {
-            self.detach_node(cx, node, queue);
-            if let Some(classic) = self.mark_dirty(cx, queue) {
-                classic.state_machine.on_node_lost(cx.now);
+            match self.queues.get_mut(&queue).and_then(|classic| classic.stage.held()) {
+                Some(held) => _ = held.lost_nodes.insert(node),
+                None => self.on_node_lost(cx, node, queue),
             }
+        }
+    }
+
+    pub(super) fn on_node_lost(&mut self, cx: &mut ShardContext, node: NodeId, queue: QueueId) {
+        self.detach_node(cx, node, queue);
+        if let Some(classic) = self.mark_dirty(cx, queue) {
+            classic.state_machine.on_node_lost(cx.now);
         }
     }
 }
@@ -396,10 +418,9 @@ mod tests {
     use model::settings::Overflow;
     use queue_shard::command::DeleteConditions;
     use queue_shard::confirms::ConfirmQueue;
-    use queue_shard::spec::{JournalOwner, Placement, QueueSpec, parse_uid};
 
     use super::*;
-    use crate::local_queues::{ClassicEvent, CopyStage};
+    use crate::conversion::Step;
     use crate::tests::{RecordingTransport, test_context, test_spec};
 
     fn send(
@@ -454,7 +475,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn sealed_queue_answers_nothing_and_is_dropped_once_it_has_moved() {
+    async fn sealed_queue_holds_requests_and_hands_over_the_numbers_of_its_senders() {
         let publish = || {
             [QueueCommand::Publish(PublishedMessage {
                 persistent: true,
@@ -466,7 +487,11 @@ mod tests {
                 message: model::message::Message::from_parts("", "q", &[0, 0], b"x"),
             })]
         };
-        let set_stage = |stage| QueueOp::Internal(Box::new(ClassicEvent::SetCopyStage(stage)));
+        let seal = |queues: &mut ClassicQueues, cx: &mut ShardContext| {
+            let (reply_tx, mut reply_rx) = tokio::sync::oneshot::channel();
+            queues.convert(cx, test_spec("").id, Step::Seal { is_patient: true, reply_tx });
+            reply_rx.try_recv().unwrap().unwrap()
+        };
         let (mut cx, _) = test_context();
         let mut queues =
             ClassicQueues::new(&mut cx, Arc::<RecordingTransport>::default(), Vec::new());
@@ -478,15 +503,16 @@ mod tests {
             (cx.batch_confirms.len(), queues.queues[&id].ready())
         };
         assert_eq!(receive(&mut queues, &mut cx, 1), (1, 1));
-        queues.handle(&mut cx, id, set_stage(CopyStage::Sealed));
+        seal(&mut queues, &mut cx);
         queues.handle(&mut cx, id, QueueOp::Request(QueueCommand::Purge, ReplyTo::None));
         assert_eq!(receive(&mut queues, &mut cx, 2), (1, 1));
-        queues.handle(&mut cx, id, set_stage(CopyStage::Idle));
+        queues.convert(&mut cx, id, Step::Abandon);
+        assert_eq!(std::mem::take(&mut cx.resumed).len(), 1, "the purge");
         assert_eq!(receive(&mut queues, &mut cx, 2), (2, 2));
 
-        let owner = JournalOwner { journal: parse_uid("7").unwrap(), active_node: None, term: 1 };
-        let moved = QueueSpec { placement: Placement::Paired(owner), ..test_spec("") };
-        queues.handle(&mut cx, id, QueueOp::Configure(Box::new(moved)));
+        let running = seal(&mut queues, &mut cx);
+        assert_eq!((running.queue.ready_count(), running.senders[0].last_applied), (2, 2));
+        assert!(queues.hand_over(&mut cx, &test_spec("")).is_some());
         assert!(queues.queues.is_empty() && queues.remote_clients.progress.is_empty());
     }
 

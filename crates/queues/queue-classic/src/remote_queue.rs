@@ -10,7 +10,7 @@ use model::time::Timestamp;
 use queue_core::command::MAX_CUT_OFF_TIME;
 use queue_shard::command::{QueueOp, ShardEvent};
 use queue_shard::context::ShardContext;
-use queue_shard::rpc::client::Leader;
+use queue_shard::rpc::client::{Leader, QueueClient};
 use queue_shard::rpc::proxy::QueueProxy;
 use queue_shard::rpc::queues::RpcQueue;
 use queue_shard::rpc::transport::QueueTransport;
@@ -96,6 +96,10 @@ impl RpcQueue for RemoteQueue {
         &mut self.proxy
     }
 
+    fn into_client(self) -> QueueClient {
+        self.proxy.client
+    }
+
     fn handle(&mut self, cx: &mut ShardContext, op: QueueOp) {
         match op {
             QueueOp::Configure(spec) => {
@@ -158,7 +162,7 @@ impl RpcQueue for RemoteQueue {
         false
     }
 
-    fn view(&self) -> QueueView {
+    fn view(&self, _: &ShardContext) -> QueueView {
         self.proxy.view()
     }
 }

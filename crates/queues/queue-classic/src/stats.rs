@@ -10,9 +10,9 @@ use queue_shard::body_cache::MemoryUsage;
 use queue_shard::capacity::ConsumerCapacity;
 use queue_shard::context::ShardContext;
 use queue_shard::discards::DiscardReason;
-use queue_shard::head_timestamp::{self, HeadTimestamp};
+use queue_shard::head_timestamp::{self, BodyRecord, HeadTimestamp};
 use queue_shard::totals::Counters;
-use queue_shard::view::QueueView;
+use queue_shard::view::{ConsumerView, QueueView};
 
 use super::{ClassicQueue, IncomingMessage};
 
@@ -90,7 +90,8 @@ impl ClassicQueue {
     }
 
     pub fn view(&self, cx: &ShardContext) -> QueueView {
-        let consumers = self.holders.consumers().cloned().collect();
+        let timeout = self.spec.settings.consumer_timeout();
+        let consumers = self.holders.consumers().map(|it| ConsumerView::new(it, timeout)).collect();
         let (mut transient, spilled) = (self.bodies.memory_only(), self.spilled.totals());
         transient.add(spilled.messages, spilled.bytes);
         let head_timestamp =
@@ -98,7 +99,9 @@ impl ClassicQueue {
                 None => HeadTimestamp::Known(None),
                 Some((_, Some(body))) => HeadTimestamp::from_message(&body.message),
                 Some((seq, None)) => {
-                    HeadTimestamp::on_disk(seq, &cx.journal, &self.stats.head_timestamp)
+                    let record =
+                        BodyRecord { keyspace: self.keyspace(), position: seq, ordinal: None };
+                    HeadTimestamp::on_disk(seq, record, &cx.journal, &self.stats.head_timestamp)
                 }
             };
         QueueView {
@@ -107,6 +110,7 @@ impl ClassicQueue {
             memory_only_bytes: self.bodies.usage().memory_only,
             transient,
             head_timestamp,
+            conversion_percent: self.stage.percent(),
             capacity: self.stats.capacity,
             active_consumer: self.state_machine.active_consumer(),
             counters: self.stats.counters,

@@ -23,6 +23,7 @@
 
 pub mod body_fetch;
 mod body_index;
+pub mod conversion;
 mod entry_span;
 pub mod handle;
 mod key_quota;

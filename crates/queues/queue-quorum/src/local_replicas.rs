@@ -30,6 +30,7 @@ use raft::salvage::StoredLog;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
+use crate::conversion::ConvertedLog;
 use crate::replica_host::ReplicaSpec;
 use crate::restore::{RecordRequest, RestoreSources, encode_response};
 use crate::salvage::salvage;
@@ -96,6 +97,11 @@ impl LocalReplicas {
     /// Keeps Raft state read from the journal until the replicas start.
     pub fn add_recovered(&self, logs: impl IntoIterator<Item = (KeyspaceId, RecoveredLog)>) {
         self.0.recovered.lock().extend(logs);
+    }
+
+    /// Begins the log with which a converted queue will start in the unused `keyspace`.
+    pub fn new_log(&self, keyspace: KeyspaceId) -> ConvertedLog {
+        ConvertedLog(StoredLog::new(self.0.host.clone(), keyspace, RecoveredLog::default()))
     }
 
     /// Registers keyspaces that belong to no known queue. They are not deleted yet, because

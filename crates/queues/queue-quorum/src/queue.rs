@@ -15,7 +15,7 @@ use queue_shard::browse::{BrowseBatch, BrowseRequest};
 use queue_shard::capacity::ConsumerCapacity;
 use queue_shard::command::{Batch, Command, InternalEvent, QueueOp, ShardEvent};
 use queue_shard::context::ShardContext;
-use queue_shard::rpc::client::{Leader, Waiter};
+use queue_shard::rpc::client::{Leader, QueueClient, Waiter};
 use queue_shard::rpc::command::{CommandRequest, QueueCommand, read_query};
 use queue_shard::rpc::proxy::QueueProxy;
 use queue_shard::rpc::queues::RpcQueue;
@@ -214,14 +214,17 @@ impl QuorumQueue {
         }
     }
 
-    /// Handles command batches addressed to this node as the leader. Their term does not matter,
-    /// because the log deduplicates them across terms.
+    /// Handles command batches addressed to this node as the leader. Their sender resends those for
+    /// another term, which may be meant for the queue before its conversion.
     fn on_commands(&mut self, cx: &ShardContext, request: Bytes) {
         let request = CommandRequest::decode(request);
         if let Some(query) = request.as_ref().ok().and_then(|it| read_query(&it.batches)) {
             return self.on_query(cx, query);
         }
         let Some(replica) = &mut self.replica else { return };
+        if request.as_ref().is_ok_and(|it| Some(it.term) != replica.leader_term()) {
+            return;
+        }
         let result = request.and_then(|it| replica.on_commands(it.batches));
         if let Err(error) = result {
             tracing::error!(queue = %self.proxy.spec.name, vhost = %self.proxy.spec.vhost, %error,
@@ -488,6 +491,10 @@ impl RpcQueue for QuorumQueue {
         &mut self.proxy
     }
 
+    fn into_client(self) -> QueueClient {
+        self.proxy.client
+    }
+
     fn handle(&mut self, cx: &mut ShardContext, op: QueueOp) {
         match (op, &mut self.replica) {
             (QueueOp::Request(command, reply_to), _) => {
@@ -618,11 +625,12 @@ impl RpcQueue for QuorumQueue {
         self.leader_term().is_some() || self.is_leaderless()
     }
 
-    fn view(&self) -> QueueView {
+    fn view(&self, cx: &ShardContext) -> QueueView {
         let Some(replica) = &self.replica else { return self.proxy.view() };
         QueueView {
             capacity: self.capacity,
             is_leaderless: self.is_leaderless(),
+            head_timestamp: replica.head_timestamp(cx),
             last_used_at: self.proxy.used_at.max(replica.machine().timestamp()).0,
             ..replica.view(&self.proxy.spec)
         }

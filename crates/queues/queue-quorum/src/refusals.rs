@@ -31,6 +31,13 @@ impl RefusedCommands {
         }
     }
 
+    /// Records that any command of a new sender before `end` may have been refused.
+    pub(crate) fn add_all_before(&mut self, sender: NodeBoot, end: u64) {
+        if end > 1 {
+            self.0.insert(sender, vec![(1, end - 1)]);
+        }
+    }
+
     /// Whether an already applied command was refused.
     pub(crate) fn contains(&self, sender: NodeBoot, number: u64) -> bool {
         self.0.get(&sender).is_some_and(|ranges| {

@@ -43,9 +43,11 @@ use model::sequencing::NodeBoot;
 use model::time::{Millis, Timestamp};
 use parking_lot::Mutex;
 use queue_core::queue::Queue;
+use queue_core::settings::Semantics;
 use queue_shard::body_cache::{BodyCache, MemoryUsage};
 use queue_shard::context::{ReaperRequest, ShardContext};
 use queue_shard::forwarder::Forwarder;
+use queue_shard::head_timestamp::{self, BodyRecord, HeadTimestamp};
 use queue_shard::rpc::command::{self, QueueCommand};
 use queue_shard::rpc::response::{QueueEvent, QueueResponse, Reply};
 use queue_shard::rpc::version::{self};
@@ -58,7 +60,7 @@ use self::body_reads::BodyReads;
 use self::deliveries::Deliveries;
 use self::proposals::Proposals;
 use self::responses::Responses;
-use crate::body_index::BodyIndex;
+use crate::body_index::{BodyIndex, BodyLocation};
 use crate::state_machine::{Output, QueueStateMachine};
 
 const MAX_READ_MESSAGES: usize = 512;
@@ -116,6 +118,7 @@ pub(crate) struct Replica {
     compacting: Option<Seq>,
     /// The error that stopped the replica, if any.
     stop_reason: Option<String>,
+    head_timestamp: head_timestamp::Cache,
     reported_memory: MemoryUsage,
     counters: Counters,
     reported: Counters,
@@ -143,6 +146,7 @@ impl Replica {
             fetch: fetch::FetchState::default(),
             compacting: None,
             stop_reason: None,
+            head_timestamp: Arc::default(),
             reported_memory: MemoryUsage::default(),
             counters: Counters::default(),
             reported: Counters::default(),
@@ -187,18 +191,8 @@ impl Replica {
     /// The statistics that the replica knows.
     pub(crate) fn view(&self, spec: &QueueSpec) -> QueueView {
         let default_timeout = spec.settings.consumer_timeout();
-        let consumers = self.machine.subscriptions().values().map(|subscription| ConsumerView {
-            id: subscription.consumer,
-            connection: subscription.connection,
-            channel: subscription.channel,
-            tag: subscription.tag.clone(),
-            no_ack: subscription.acks.no_ack(),
-            exclusive: subscription.exclusive,
-            prefetch: subscription.flow.prefetch(),
-            arguments: Arc::clone(&subscription.arguments),
-            user: subscription.user.as_str().into(),
-            timeout: subscription.timeout.or(default_timeout).map(|timeout| timeout.0),
-        });
+        let subscriptions = self.machine.subscriptions().values();
+        let consumers = subscriptions.map(|it| ConsumerView::new(it, default_timeout));
         let leader = self.leader.as_ref();
         let stalled_since = leader.and_then(|leader| leader.forwarder.stalled_since());
         QueueView {
@@ -212,6 +206,20 @@ impl Replica {
             counters: self.counters(),
             ..self.machine.view(spec, consumers.collect())
         }
+    }
+
+    /// The `timestamp` property of a classic queue's oldest message.
+    pub(crate) fn head_timestamp(&self, cx: &ShardContext) -> HeadTimestamp {
+        let queue = self.machine.queue().filter(|it| it.settings().semantics == Semantics::Classic);
+        let Some(seq) = queue.and_then(Queue::oldest) else { return HeadTimestamp::default() };
+        if let Some(body) = self.bodies.get(seq) {
+            return HeadTimestamp::from_message(&body.message);
+        }
+        let location = self.body_index.lock().locate(seq);
+        location.map_or_else(HeadTimestamp::default, |BodyLocation { position, ordinal }| {
+            let record = BodyRecord { keyspace: self.keyspace, position, ordinal };
+            HeadTimestamp::on_disk(seq, record, &cx.journal, &self.head_timestamp)
+        })
     }
 
     /// Takes over as leader for `term`.

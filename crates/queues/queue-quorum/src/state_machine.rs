@@ -41,6 +41,7 @@ use model::time::Timestamp;
 use queue_core::effect::Effect;
 use queue_core::queue::Queue;
 use queue_core::settings::{Semantics, Settings};
+use queue_shard::conversion::{RunningQueue, SenderProgress};
 use queue_shard::rpc::command::{self, ConsumerSpec, LEADER_SENDER, QueueCommand};
 use queue_shard::rpc::version::{self, FormatError};
 use queue_shard::settings::TypeSettings;
@@ -49,10 +50,11 @@ use queue_shard::view::{ConsumerView, QueueView};
 use serde::{Deserialize, Serialize};
 use stream_core::log::StreamLog;
 
-pub use self::output::{GetDelivery, Output};
+pub use self::output::Output;
 use crate::refusals::RefusedCommands;
 use crate::state_machine::deduplication::RecentKeys;
 use crate::state_machine::keys::MessageKeys;
+use crate::state_machine::queue::QueueStore;
 use crate::state_machine::stats::Stats;
 use crate::state_machine::store::{Context, Store};
 
@@ -108,6 +110,26 @@ impl QueueStateMachine {
             duplicate_count: 0,
             confirmed_targets: BTreeMap::new(),
         }
+    }
+
+    /// Continues a classic queue that had one copy, from the time `now`.
+    pub(crate) fn converted(running: RunningQueue, now: Timestamp) -> Self {
+        let RunningQueue { settings, last_seq, subscriptions, senders, .. } = running;
+        let RunningQueue { queue, cancelled, gets, moves, .. } = running;
+        let mut machine = Self {
+            version: model::version::V2,
+            settings: Some(settings),
+            store: Store::Queue(Box::new(QueueStore::held(queue, &cancelled, gets, moves))),
+            last_seq,
+            timestamp: now,
+            subscriptions: subscriptions.into_iter().map(|it| (it.consumer, it)).collect(),
+            ..Self::new(version::LATEST)
+        };
+        for SenderProgress { sender, last_applied, after_refusal } in senders {
+            machine.applied_commands.skip_to(sender, last_applied + 1);
+            machine.refusals.add_all_before(sender, after_refusal);
+        }
+        machine
     }
 
     /// Replaces the store with a salvaged one, which has no consumers or unsettled messages.

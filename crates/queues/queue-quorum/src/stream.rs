@@ -25,7 +25,7 @@ use queue_shard::browse::BrowseRequest;
 use queue_shard::command::{QueueOp, ShardEvent};
 use queue_shard::context::ShardContext;
 use queue_shard::discards::DiscardReason;
-use queue_shard::rpc::client::Leader;
+use queue_shard::rpc::client::{Leader, QueueClient};
 use queue_shard::rpc::proxy::QueueProxy;
 use queue_shard::rpc::queues::RpcQueue;
 use queue_shard::settings::TypeSettings;
@@ -175,6 +175,10 @@ impl RpcQueue for StreamQueue {
         self.group.proxy()
     }
 
+    fn into_client(self) -> QueueClient {
+        self.group.into_client()
+    }
+
     fn handle(&mut self, cx: &mut ShardContext, op: QueueOp) {
         let Some(op) = self.consumers.handle(cx, self.group.proxy(), op) else { return };
         match op {
@@ -241,8 +245,8 @@ impl RpcQueue for StreamQueue {
         self.group.reports_stats()
     }
 
-    fn view(&self) -> QueueView {
+    fn view(&self, cx: &ShardContext) -> QueueView {
         let (in_memory, in_memory_bytes) = self.chunks.in_memory();
-        QueueView { in_memory, in_memory_bytes, ..self.group.view() }
+        QueueView { in_memory, in_memory_bytes, ..self.group.view(cx) }
     }
 }

@@ -45,7 +45,7 @@ impl Batch {
     }
 
     /// The queue whose settings the batch changes, if that is all it does.
-    pub(crate) fn configured_queue(&self) -> Option<QueueId> {
+    pub fn configured_queue(&self) -> Option<QueueId> {
         if let [Command::Queue(id, QueueOp::Configure(_))] = self.commands[..] {
             Some(id)
         } else {

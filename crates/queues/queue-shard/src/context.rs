@@ -14,6 +14,7 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use crate::body_cache::{self, MemoryUsage};
 use crate::cluster_status::ClusterStatus;
+use crate::command::Batch;
 use crate::confirms::PendingConfirms;
 use crate::discards::{DiscardLog, Discards};
 use crate::inbox::Inbox;
@@ -87,6 +88,8 @@ pub struct ShardContext {
     pub batch_confirms: Vec<(PendingConfirms, bool)>,
     /// The replies that wait until the current batch and all earlier ones are durable.
     pub batch_replies: Vec<(ReplyTo, Reply)>,
+    /// Commands that a queue has held back. The shard applies them after the current operation.
+    pub resumed: Vec<Batch>,
     /// The durable watermark up to which confirms have been sent.
     pub durable_lsn: Lsn,
     /// Whether bodies were read from the journal, which may have overfilled the cache.
@@ -144,6 +147,7 @@ impl ShardContext {
             totals: config.totals,
             batch_confirms: Vec::new(),
             batch_replies: Vec::new(),
+            resumed: Vec::new(),
             durable_lsn: Lsn::default(),
             bodies_loaded: false,
             background: Arc::default(),

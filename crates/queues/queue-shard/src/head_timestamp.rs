@@ -5,12 +5,14 @@
 
 use std::sync::{Arc, Weak};
 
+use bytes::Bytes;
 use message::properties::MessageExt as _;
-use model::id::{QueueId, Seq};
+use model::id::{KeyspaceId, Seq};
 use model::message::Message;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
 
+use crate::rpc::command::messages_at;
 use crate::storage::ShardStorage;
 
 /// Allows one read at a time, so that monitoring holds at most one body in memory.
@@ -26,9 +28,28 @@ pub enum HeadTimestamp {
     Known(Option<u64>),
     OnDisk {
         seq: Seq,
+        record: BodyRecord,
         journal: Weak<dyn ShardStorage>,
         cache: Cache,
     },
+}
+
+/// The journal record that has a message.
+#[derive(Debug, Clone, Copy)]
+pub struct BodyRecord {
+    pub keyspace: KeyspaceId,
+    pub position: Seq,
+    /// The index among the publishes of a log entry; `None` if the record is the message.
+    pub ordinal: Option<u32>,
+}
+
+impl BodyRecord {
+    fn decode(self, payload: Bytes) -> Option<Message> {
+        match self.ordinal {
+            Some(ordinal) => messages_at(payload, &[ordinal]).ok()?.pop(),
+            None => Message::decode(payload).ok(),
+        }
+    }
 }
 
 impl Default for HeadTimestamp {
@@ -42,10 +63,20 @@ impl HeadTimestamp {
         Self::Known(timestamp_property(message))
     }
 
-    pub fn on_disk(seq: Seq, journal: &Arc<dyn ShardStorage>, cache: &Cache) -> Self {
+    pub fn on_disk(
+        seq: Seq,
+        record: BodyRecord,
+        journal: &Arc<dyn ShardStorage>,
+        cache: &Cache,
+    ) -> Self {
         match *cache.lock() {
             Some((cached, timestamp)) if cached == seq => Self::Known(timestamp),
-            _ => Self::OnDisk { seq, journal: Arc::downgrade(journal), cache: Arc::clone(cache) },
+            _ => Self::OnDisk {
+                seq,
+                record,
+                journal: Arc::downgrade(journal),
+                cache: Arc::clone(cache),
+            },
         }
     }
 
@@ -58,16 +89,16 @@ impl HeadTimestamp {
     }
 
     /// Reads the message if necessary. If this is cancelled, the result still reaches the cache.
-    pub async fn load(&mut self, queue: QueueId) {
-        let Self::OnDisk { seq, journal, cache } = self.clone() else { return };
+    pub async fn load(&mut self) {
+        let Self::OnDisk { seq, record, journal, cache } = self.clone() else { return };
         let permit = READ_PERMIT.acquire().await;
         let Some(journal) = journal.upgrade() else { return };
         let (sender, receiver) = oneshot::channel();
         journal.read_in_background(
-            queue.into(),
-            vec![seq],
+            record.keyspace,
+            vec![record.position],
             Box::new(move |mut records| {
-                let message = records.pop().and_then(|record| Message::decode(record.ok()?).ok());
+                let message = records.pop().and_then(|payload| record.decode(payload.ok()?));
                 if let Some(timestamp) = message.map(|message| timestamp_property(&message)) {
                     *cache.lock() = Some((seq, timestamp));
                     super::command::send_reply(sender, timestamp);

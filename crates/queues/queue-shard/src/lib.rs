@@ -25,6 +25,7 @@ pub mod command;
 pub mod confirms;
 pub mod connection_handle;
 pub mod context;
+pub mod conversion;
 pub mod credit;
 pub mod dead_letter;
 pub mod delivery;

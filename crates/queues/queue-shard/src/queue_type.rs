@@ -10,6 +10,7 @@ use model::id::{QueueId, Seq};
 use crate::command::{ConfirmTarget, Enqueue, QueueOp, ShardEvent};
 use crate::connection_handle::ConnectionHandle;
 use crate::context::ShardContext;
+use crate::rpc::client::QueueClient;
 use crate::spec::QueueSpec;
 use crate::view::QueueView;
 
@@ -23,6 +24,13 @@ pub trait QueueType: fmt::Debug + Send {
 
     /// Starts running a queue, unless it is running already.
     fn open(&mut self, cx: &mut ShardContext, spec: QueueSpec);
+
+    /// Stops running a queue whose placement this type no longer accepts. Returns the client through
+    /// which this node's connections continue to use it, or `None` if the queue is not running.
+    fn hand_over(&mut self, cx: &mut ShardContext, spec: &QueueSpec) -> Option<QueueClient>;
+
+    /// Gives a queue that has just been opened the client that another type has handed over.
+    fn take_over(&mut self, cx: &mut ShardContext, id: QueueId, client: QueueClient);
 
     /// Adds a message to a queue.
     fn publish(

@@ -8,7 +8,7 @@ use arc_swap::ArcSwap;
 use message::delay::DelayRequest;
 use message::properties::{MessageExt as _, Properties};
 use metadata::objects::Name;
-use metadata::objects::queue::{Location, Queue};
+use metadata::objects::queue::{Location, Queue, QueueKind};
 use metadata::routes::content::Content;
 use metadata::routes::targets::RouteSet;
 use metadata::state::State;
@@ -141,6 +141,7 @@ impl Content for MessageContent<'_> {
         state.queue_by_id(queue).is_some_and(|queue| match queue.location() {
             Location::Node(home) => home == node,
             Location::Pair(journal) => state.journal(journal).is_some_and(|it| it.home() == node),
+            Location::RaftGroup if queue.kind == QueueKind::Classic => queue.home == node,
             Location::RaftGroup => queue.member(node).is_some(),
         })
     }

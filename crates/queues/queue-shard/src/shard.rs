@@ -251,17 +251,27 @@ impl Shard {
         if let QueueOp::Remove = op {
             self.type_indexes.remove(&id);
         }
-        // A local queue that has moved into a named journal continues as a remote one.
-        if let QueueOp::Configure(spec) = &op
-            && index == LOCAL_TYPE
-            && !self.types[index].accepts(spec)
-            && self.types[index].view(&self.cx, id).is_some()
-        {
-            let spec = QueueSpec::clone(spec);
-            self.types[index].handle(&mut self.cx, id, op);
-            return self.open(spec);
+        match op {
+            QueueOp::Configure(spec) if !self.types[index].accepts(&spec) => {
+                self.change_type(index, *spec);
+            }
+            op => self.types[index].handle(&mut self.cx, id, op),
         }
-        self.types[index].handle(&mut self.cx, id, op);
+        if !self.cx.resumed.is_empty() {
+            for batch in std::mem::take(&mut self.cx.resumed) {
+                self.apply_commands(batch);
+            }
+        }
+    }
+
+    /// Passes a queue that has become a Raft group from the type at `index` to the one for groups.
+    fn change_type(&mut self, index: usize, spec: QueueSpec) {
+        let id = spec.id;
+        if let Some(client) = self.types[index].hand_over(&mut self.cx, &spec) {
+            self.open(spec);
+            let index = self.type_index(id);
+            self.types[index].take_over(&mut self.cx, id, client);
+        }
     }
 
     fn broadcast(&mut self, event: ShardEvent) {

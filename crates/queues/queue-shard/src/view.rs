@@ -6,11 +6,13 @@ use model::balance::Balance;
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId};
 use model::scheduling::{GroupTotals, WaitReason};
 use model::stream::StreamStats;
+use model::time::Millis;
 use queue_core::queue::Queue;
 use queue_core::queue::select::LimitedTime;
 
 use crate::capacity::ConsumerCapacity;
 use crate::head_timestamp::HeadTimestamp;
+use crate::rpc::command::ConsumerSpec;
 use crate::totals::Counters;
 
 /// A snapshot of one queue's statistics.
@@ -70,6 +72,8 @@ pub struct QueueView {
     pub redelivery_loop: Option<(u64, u32)>,
     /// This is the last known state of a quorum queue that has no leader.
     pub is_leaderless: bool,
+    /// How much of a classic queue has been copied into its future Raft group.
+    pub conversion_percent: Option<u8>,
     /// The state machine version of a quorum queue.
     pub machine_version: Option<u8>,
     /// Time from proposal to commit of the last entry of a quorum queue led by this node.
@@ -163,6 +167,24 @@ pub struct ConsumerView {
     pub user: std::sync::Arc<str>,
     /// Acknowledgement timeout in milliseconds.
     pub timeout: Option<u64>,
+}
+
+impl ConsumerView {
+    /// `default_timeout` is that of the consumer's queue.
+    pub fn new(spec: &ConsumerSpec, default_timeout: Option<Millis>) -> Self {
+        Self {
+            id: spec.consumer,
+            connection: spec.connection,
+            channel: spec.channel,
+            tag: spec.tag.clone(),
+            no_ack: spec.acks.no_ack(),
+            exclusive: spec.exclusive,
+            prefetch: spec.flow.prefetch(),
+            arguments: std::sync::Arc::clone(&spec.arguments),
+            user: spec.user.as_str().into(),
+            timeout: spec.timeout.or(default_timeout).map(|timeout| timeout.0),
+        }
+    }
 }
 
 /// The statistics of a shard's queues, sorted by ID.

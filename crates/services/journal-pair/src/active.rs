@@ -262,13 +262,16 @@ impl ActiveJournal {
         self.task = Some(critical_task::spawn_critical("journal shard", &cx.failed, shard));
     }
 
-    /// Drops the messages of queues that were deleted while no node served the journal. `state` must
+    /// Drops the messages of queues that were deleted or converted while no node served the journal.
+    /// `state` must
     /// include the command that started the term.
     fn drop_orphaned_keyspaces(&mut self, state: &State, last_adopted_queue: Option<u64>) {
         // An interrupted move leaves records of a queue that still exists in the node's journal.
         let (unknown, deleted): (Vec<_>, Vec<_>) = std::mem::take(&mut self.orphaned)
             .into_iter()
-            .filter(|keyspace| state.queue_by_id(QueueId(keyspace.0)).is_none())
+            .filter(|it| {
+                state.queue_by_id(QueueId(it.0)).is_none_or(|queue| queue.has_raft_group())
+            })
             .partition(|keyspace| Some(keyspace.0) <= last_adopted_queue);
         let uid = self.uid;
         if !unknown.is_empty() {

@@ -11,19 +11,23 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use journal::error::ReadError;
 use journal::journal::Journal;
-use journal::op::{Op, Payload, PutClass, RecordMeta};
+use journal::op::{Lsn, Op, Payload, PutClass, RecordMeta};
 use journal::read_only::{ReadOnlyJournal, ReleasedKeys};
 use metadata::objects::Name;
 use model::id::{KeyspaceId, Seq};
 use runtime::task;
 use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::sync::watch;
 
 use crate::active::{self, PairContext};
 use crate::io_progress::IoProgress;
+use crate::ops;
 use crate::ops::ComparedPayloads;
 use crate::storage::JournalDir;
 use crate::transport::{Kind, PairSession, PairTransport};
-use crate::{import, ops};
+
+/// A sync that takes longer is assumed to be blocked by a full or failed disk.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A page ends with the record that reaches this size.
 const PAGE_BYTES: usize = 1 << 20;
@@ -114,7 +118,7 @@ impl MergeSession {
                 let (local, released) = (Arc::clone(&journal), Arc::clone(&released));
                 let puts = blocking(move || select_missing(&local, &released, page)).await?;
                 restored += puts.len();
-                import::write(&journal, &mut durable, puts).await?;
+                write(&journal, &mut durable, puts).await?;
                 message = self.exchange(Kind::Next, &[]).await?;
             }
             Ok::<usize, io::Error>(restored)
@@ -172,6 +176,20 @@ fn select_missing(journal: &Journal, released: &ReleasedKeys, page: Bytes) -> io
         read[0].is_err() && !released.contains(*keyspace, *seq)
     });
     Ok(puts)
+}
+
+/// Submits `ops` and waits until they are durable.
+async fn write(
+    journal: &Journal,
+    durable: &mut watch::Receiver<Lsn>,
+    ops: Vec<Op>,
+) -> io::Result<()> {
+    let lsn = journal.submit(ops);
+    journal.request_sync();
+    match tokio::time::timeout(SYNC_TIMEOUT, durable.wait_for(|durable| *durable >= lsn)).await {
+        Ok(Ok(_)) => Ok(()),
+        Ok(Err(_)) | Err(_) => Err(io::Error::other("the disk is full or has failed")),
+    }
 }
 
 #[cfg(test)]

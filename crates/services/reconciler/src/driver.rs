@@ -217,7 +217,7 @@ impl Reconciler {
 
     /// Returns the bytes that each connected peer can store before it raises a disk alarm. One that
     /// does not respond has no limit. `queue` only keeps the responses small.
-    async fn fetch_headroom(&self, queue: QueueId) -> BTreeMap<NodeId, u64> {
+    pub async fn fetch_headroom(&self, queue: QueueId) -> BTreeMap<NodeId, u64> {
         let peers: Vec<NodeId> =
             self.cluster.connected_peers().iter().map(|peer| peer.id).collect();
         let cached = self.headroom.lock().clone();

@@ -432,6 +432,7 @@ mod tests {
             journal: None,
             delayed_exchange: None,
             is_paused: false,
+            conversion: None,
             members: (1..=3).map(|node| Member::initial(QueueId(id), NodeId(node))).collect(),
         };
         (1..=count).map(queue).collect()

@@ -1,5 +1,6 @@
 //! `/queues/quorum/.../replicas/...`: adds and removes members of quorum queues.
 
+use std::collections::BTreeMap;
 use std::pin::Pin;
 
 use admin_api::body::NumberOrText;
@@ -15,7 +16,7 @@ use metadata::objects::member::MemberStage;
 use metadata::objects::node::Node;
 use metadata::objects::queue::Queue;
 use metadata::pattern::Matcher;
-use model::id::NodeId;
+use model::id::{NodeId, QueueId};
 use serde_json::json;
 
 use super::access::Access;
@@ -213,24 +214,35 @@ pub(super) async fn shrink_all(
     run_tasks(tasks).await
 }
 
-/// Makes one change to each queue with a member on `node`: adds a member on one of `targets`
-/// while the others are too few or an even number, and then removes it.
+/// The nodes among `targets` that could take the place of `node` in `queue`, best first, and how many
+/// of them it needs so that the other members are enough and an odd number.
+pub(super) fn spares(
+    cx: &RequestContext,
+    queue: &Queue,
+    node: &Node,
+    targets: impl Iterator<Item = NodeId>,
+) -> (Vec<NodeId>, u64) {
+    let others =
+        queue.nodes().filter(|id| *id != node.id && has_copy(cx, queue, *id)).count() as u64;
+    let missing = cx.node.target_size(&cx.state, queue).saturating_sub(others);
+    let spares = targets.filter(|id| !has_copy(cx, queue, *id));
+    let mut spares: Vec<_> = spares.filter_map(|id| cx.state.node(id)).collect();
+    // Node IDs are random, so the product spreads the queues.
+    spares.sort_by_key(|spare| (spare.zone != node.zone, spare.id.0.wrapping_mul(queue.id.0)));
+    let needed = missing.max(others.is_multiple_of(2).into()).min(spares.len() as u64);
+    (spares.iter().map(|spare| spare.id).collect(), needed)
+}
+
+/// Makes one change to each queue with a member on `node`: adds the member that `successors` names, or
+/// else removes that on `node`.
 pub(super) async fn move_members(
     cx: &RequestContext,
     node: &Node,
-    targets: &[NodeId],
+    successors: &BTreeMap<QueueId, NodeId>,
 ) -> Vec<QueueResult> {
     let mut tasks: Vec<QueueTask<'_>> = Vec::new();
     for queue in quorum_queues(cx).filter(|queue| queue.member(node.id).is_some()) {
-        let others = queue.nodes().filter(|id| *id != node.id && has_copy(cx, queue, *id)).count();
-        let is_short =
-            others.is_multiple_of(2) || (others as u64) < cx.node.target_size(&cx.state, queue);
-        let spares = targets.iter().filter(|id| is_short && !has_copy(cx, queue, **id));
-        // Node IDs are random, so the product spreads the queues.
-        let spare = spares
-            .filter_map(|id| cx.state.node(*id))
-            .min_by_key(|spare| (spare.zone != node.zone, spare.id.0.wrapping_mul(queue.id.0)));
-        let spare = spare.map(|spare| spare.id);
+        let spare = successors.get(&queue.id).copied();
         tasks.push(Box::pin(async move {
             match spare {
                 Some(spare) => add_members(cx, queue, vec![spare], 1).await,

@@ -1,18 +1,19 @@
 //! `/nodes/NODE/retire`. Each request derives the next steps from the metadata and keeps no state,
 //! so any node can continue after an interruption.
 
-use std::cmp::Reverse;
+mod destinations;
 
 use admin_api::body::cluster::{ForgetRequest, Retirement};
 use admin_api::body::journals::JournalHealth;
 use admin_api::body::members::QueueResult;
 use admin_api::request::{Drain, Evacuate, JournalCopies, NodesExt as _};
-use admin_api::stats_query::StatsQuery;
 use metadata::command::{Command, JournalChange};
 use metadata::objects::journal::Journal;
 use metadata::objects::node::Node;
+use metadata::objects::queue::Queue;
 use model::id::NodeId;
 
+use self::destinations::Destinations;
 use super::access::Access;
 use super::context::RequestContext;
 use super::router::{Route, handler};
@@ -47,7 +48,7 @@ async fn retire(mut cx: RequestContext) -> ApiResult {
         && !cx
             .state
             .all_queues()
-            .any(|it| it.member(node.id).is_some() || it.is_movable_from(node.id));
+            .any(|it| it.member(node.id).is_some() || must_convert(it, node.id));
     // The remaining nodes must also be a majority afterwards.
     for other in cx.node.other_nodes().iter().filter(|other| !other.running) {
         let record = names.find(&other.name).and_then(|id| cx.state.node(id));
@@ -56,7 +57,7 @@ async fn retire(mut cx: RequestContext) -> ApiResult {
             return Err(ApiError::unavailable(format!("{} is not running; {advice}", other.name)));
         }
     }
-    let targets = choose_targets(&cx, &node).await?;
+    let destinations = Destinations::choose(&cx, &node).await?;
     let progress = if is_empty {
         let (reports, running) = (cx.node.collect(JournalCopies).await, cx.node.running_nodes());
         let pairs = cx.state.journals().filter(|it| running.contains(&it.backup));
@@ -66,7 +67,7 @@ async fn retire(mut cx: RequestContext) -> ApiResult {
             .map(|info| format!("journal '{}': waiting for its sync", info.journal.name))
             .collect()
     } else {
-        move_queues(&cx, &node, &targets).await?
+        move_queues(&cx, &node, &destinations).await?
     };
     if !is_empty || !progress.is_empty() {
         return respond(true, progress);
@@ -79,54 +80,37 @@ async fn retire(mut cx: RequestContext) -> ApiResult {
     }
 }
 
-/// Returns the nodes that can take over, with the most free disk space first; never none.
-async fn choose_targets(cx: &RequestContext, node: &Node) -> ApiResult<Vec<NodeId>> {
-    let (names, usage) = (cx.node.node_names(), cx.cluster_stats(StatsQuery::NODES).await);
-    let room = |id: NodeId| {
-        let stats = usage.nodes.get(names.name_of(id)).and_then(|info| info.stats.as_ref());
-        stats.map_or(0, |stats| stats.disk_free.saturating_sub(stats.disk_free_limit))
-    };
-    let mut targets = cx.node.running_nodes();
-    targets.retain(|id| *id != node.id);
-    targets.sort_by_key(|id| Reverse(room(*id)));
-    let Some(&target) = targets.first() else {
-        return Err(ApiError::precondition_failed(
-            "no other node can take queues; add or revive one",
-        ));
-    };
-    // Once the node is drained, its copies may already occupy the space.
-    if !node.maintenance {
-        let queues = cx.cluster_stats(StatsQuery::QUEUES).await.queues;
-        let local = cx.state.all_queues().filter(|queue| queue.is_movable_from(node.id));
-        let local = local.filter_map(|queue| queues.get(&queue.id));
-        let sizes = local.map(|info| &info.stats);
-        let needed: u64 =
-            sizes.map(|it| it.ready_bytes + it.unsettled_bytes + it.dead_letter_bytes).sum();
-        if let Some(full) = [node.id, target].into_iter().find(|id| room(*id) < needed) {
-            let name = names.name_of(full);
-            let reason = format!("{name} needs {needed} free bytes to copy the classic queues");
-            return Err(ApiError::precondition_failed(reason));
-        }
-    }
-    Ok(targets)
+/// Whether `queue` can leave `node` only as a Raft group. Other queues in the node's journal end with
+/// the node, as they do at a restart.
+fn must_convert(queue: &Queue, node: NodeId) -> bool {
+    queue.durable && queue.is_local_to(node)
 }
 
 /// Takes one step for everything that the node stores, and describes the steps.
-async fn move_queues(cx: &RequestContext, node: &Node, to: &[NodeId]) -> ApiResult<Vec<String>> {
+async fn move_queues(
+    cx: &RequestContext,
+    node: &Node,
+    to: &Destinations,
+) -> ApiResult<Vec<String>> {
     // Also moves the leaders and journals that have got a successor since the last request.
     cx.node.call(node.id, Drain).await?;
     let mut progress = vec!["the node is in maintenance mode".to_owned()];
-    let classic = cx.state.all_queues().filter(|it| it.is_movable_from(node.id)).count();
+    let classic = cx.state.all_queues().filter(|it| must_convert(it, node.id)).count();
     if classic > 0 {
         cx.node.call(node.id, Evacuate).await?;
-        progress.push(format!("copying the messages of {classic} classic queues"));
+        progress.push(format!("converting {classic} classic queues"));
+        // Everything then moves at once, while the free space that was measured is still right.
+        return Ok(progress);
     }
     for journal in cx.state.journals().filter(|it| it.is_on(node.id)).collect::<Vec<_>>() {
+        let to = to.journals.get(&journal.name).map_or(0, |id| id.0);
         let step = move_copy(cx, journal, node.id, to).await.unwrap_or_else(|error| error.reason);
         progress.push(format!("journal '{}': {step}", journal.name));
     }
-    let (done, failed): (Vec<_>, Vec<_>) =
-        replicas::move_members(cx, node, to).await.into_iter().partition(QueueResult::is_ok);
+    let (done, failed): (Vec<_>, Vec<_>) = replicas::move_members(cx, node, &to.members)
+        .await
+        .into_iter()
+        .partition(QueueResult::is_ok);
     let count = done.len();
     progress.extend((count > 0).then(|| format!("changed the members of {count} queues")));
     let describe = |row: &QueueResult| {
@@ -140,19 +124,9 @@ async fn move_copy(
     cx: &RequestContext,
     journal: &Journal,
     from: NodeId,
-    targets: &[NodeId],
+    to: u64,
 ) -> ApiResult<String> {
-    // Even an empty journal occupies several segments.
-    if journal.name.starts_with(Journal::MOVED_PREFIX)
-        && journal.nodes().eq([from])
-        && cx.state.queues_in_journal(&journal.name).next().is_none()
-    {
-        let change = JournalChange::Delete { name: journal.name.clone() };
-        cx.submit(Command::ChangeJournal(change)).await?;
-        return Ok("deleted, because it has no queues".to_owned());
-    }
     let names = cx.node.node_names();
-    let to = targets.iter().find(|id| !journal.is_on(**id)).map_or(0, |id| id.0);
     let step = match journal.peer_of(from) {
         None => format!("replicating to {}", names.name_of(NodeId(to))),
         Some(peer) if journal.home() == from => {

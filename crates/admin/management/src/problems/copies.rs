@@ -31,6 +31,11 @@ fn explain_single_copy(state: &State, queue: &Queue, target: u64) -> Option<&'st
         0 | 1 => None,
         2 => Some("Two nodes can store queues, and a replicated queue needs three."),
         _ if state.version() < V2 => Some("The upgrade has not been finalised."),
-        _ => Some("The queue was declared when it could not have further copies."),
+        _ if queue.conversion.is_some() => Some("The queue is being converted."),
+        _ if !state.is_convertible(queue) => Some("The queue's journal has no backup."),
+        _ => Some(
+            "The queue is converted while reconciliation is enabled, and three nodes run and have \
+             disk space for it.",
+        ),
     }
 }

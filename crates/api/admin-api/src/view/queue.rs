@@ -109,6 +109,9 @@ pub struct QueueStats {
     /// Seconds from proposal to commit of the last entry of a quorum queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub commit_latency: Option<f64>,
+    /// How much of a classic queue has been copied into its future Raft group.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub conversion_percent: Option<u8>,
     /// Present for a stream, whose retained messages all count as `ready`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stream: Option<StreamStats>,

@@ -55,7 +55,7 @@ impl State {
 
     /// Returns the durable classic queues in the node's own journal whose policy selects `journal`.
     /// Empty unless the journal has never had a backup.
-    pub fn queues_to_move(&self, journal: &Journal) -> BTreeSet<QueueId> {
+    pub(crate) fn queues_to_move(&self, journal: &Journal) -> BTreeSet<QueueId> {
         if journal.paired {
             return BTreeSet::new();
         }

@@ -44,8 +44,10 @@ pub struct ActiveBoot {
 }
 
 impl Journal {
-    /// Begins the names of the journals that hold the classic queues of retired nodes.
-    pub const MOVED_PREFIX: &str = "moved-";
+    /// Whether version 0.4.0 has made the journal for the classic queues of a retired node.
+    pub fn is_from_retirement(&self) -> bool {
+        self.name.strip_prefix("moved-").is_some_and(|id| id.parse::<u64>().is_ok())
+    }
 
     /// A journal with one copy, which has never been served.
     pub(crate) fn new(name: Name, uid: Name, node: NodeId) -> Self {

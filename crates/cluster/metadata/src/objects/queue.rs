@@ -38,6 +38,10 @@ pub struct Queue {
     /// The members of the Raft group, initial leader first. Empty for a classic queue without one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<Member>,
+    /// Set while the home node [converts](crate::command::ConversionChange) the queue: the keyspace of
+    /// its future member.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub conversion: Option<KeyspaceId>,
     /// Set for a delay queue: the exchange whose pending messages it stores.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub delayed_exchange: Option<Name>,
@@ -99,11 +103,6 @@ impl Queue {
     /// used without queue RPC.
     pub fn is_local_to(&self, node: NodeId) -> bool {
         self.location() == Location::Node(node)
-    }
-
-    /// Whether the queue is in the journal of `node`, and outlives the node's connections.
-    pub fn is_movable_from(&self, node: NodeId) -> bool {
-        self.is_local_to(node) && self.exclusive_owner.is_none()
     }
 
     /// Whether the queue is stored in a journal pair.

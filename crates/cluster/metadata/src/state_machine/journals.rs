@@ -163,7 +163,8 @@ impl State {
             }
         }
         for queue in queues {
-            let queue = Arc::new(Queue { journal: Some(Name::clone(&name)), home: node, ..queue });
+            let journal = Some(Name::clone(&name));
+            let queue = Arc::new(Queue { journal, home: node, conversion: None, ..queue });
             out.put_record(Record::Queue(&queue));
             self.insert_queue(Arc::clone(&queue));
             out.queues_created.push(queue);
@@ -402,6 +403,18 @@ impl State {
         Ok(())
     }
 
+    /// Empties the queues that a retirement has moved to the wiped node `old`, like its own queues.
+    pub(super) fn recreate_moved_queues(&mut self, old: NodeId, new: NodeId, out: &mut Outcome) {
+        let lost = self.journals().filter(|it| it.is_from_retirement() && it.nodes().eq([old]));
+        for journal in lost.cloned().collect::<Vec<_>>() {
+            let queues = self.queues_in_journal(&journal.name).map(|queue| queue.id);
+            for id in queues.collect::<Vec<_>>() {
+                self.recreate_queue(id, new, out);
+            }
+            self.drop_journal(&journal, out);
+        }
+    }
+
     fn drop_journal(&mut self, journal: &Journal, out: &mut Outcome) {
         self.remove_coordination(&journal.uid, out);
         self.journals.remove(&journal.name);
@@ -414,6 +427,10 @@ impl State {
         out.put_record(Record::Journal(&journal));
         out.journals_changed.push(Name::clone(&journal.name));
         let queues: Vec<_> = self.queues_in_journal(&journal.name).map(|queue| queue.id).collect();
+        // The journal may start its queues again, or get a second copy of them.
+        for id in &queues {
+            self.abandon_conversion(*id, out);
+        }
         out.queues_changed.extend(queues);
         self.journals.insert(Name::clone(&journal.name), Arc::new(journal));
     }

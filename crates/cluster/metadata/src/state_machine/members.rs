@@ -179,7 +179,7 @@ impl State {
         self.set_homes(&homes, out);
     }
 
-    fn change_members(&mut self, mut queue: Queue, out: &mut Outcome) -> Arc<Queue> {
+    pub(super) fn change_members(&mut self, mut queue: Queue, out: &mut Outcome) -> Arc<Queue> {
         let nodes: Vec<NodeId> = queue.nodes().collect();
         for member in &mut queue.members {
             member.replaces = member.replaces.filter(|old| nodes.contains(old));

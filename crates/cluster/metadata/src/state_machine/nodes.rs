@@ -45,6 +45,7 @@ impl State {
                 if existing.boot < boot {
                     self.drop_transient_objects(&existing, out);
                     self.release_locks_of_earlier_boots(id.0, boot, out);
+                    self.abandon_conversions_of(id, out);
                     if self.is_only_node(id) {
                         self.drop_transient_exchanges(out);
                     }
@@ -139,6 +140,9 @@ impl State {
         for old in wiped.map(|node| node.id).collect::<Vec<_>>() {
             if can_host {
                 self.reassign_copies(old, id, out);
+            }
+            if self.version() >= V2 {
+                self.recreate_moved_queues(old, id, out);
             }
             let queues = self.all_queues().filter(|queue| {
                 queue.is_local_to(old)

@@ -71,6 +71,7 @@ impl State {
             members,
             delayed_exchange,
             is_paused: false,
+            conversion: None,
         });
         out.created = true;
         out.put_record(Record::LastQueue(id));
@@ -93,7 +94,8 @@ impl State {
         let mut arguments = old.arguments.inner().clone();
         arguments.remove("x-journal");
         let (arguments, journal) = (arguments.into(), None);
-        let queue = Arc::new(Queue { id, arguments, home, journal, members, ..Queue::clone(&old) });
+        let old_queue = Queue { conversion: None, ..Queue::clone(&old) };
+        let queue = Arc::new(Queue { id, arguments, home, journal, members, ..old_queue });
         let routes = self.routes.vhost_mut(&old.vhost);
         for binding in &bindings {
             routes.unbind(binding);

@@ -59,15 +59,13 @@ pub(super) fn local_progress(node: &Node, queue: Option<QueueId>) -> NodeProgres
         let status = host.status(group).filter(|status| !status.has_failed)?;
         Some(replica_progress(group, &status))
     });
-    let free = node.usage.borrow().disk_free;
-    let headroom = free.saturating_sub(node.resource_limits.borrow().disk_free_limit);
     let (state, peers) = (node.router.state(), node.cluster.connected_peers());
     let is_connected = |id| id == node.cluster.local.node || peers.iter().any(|peer| peer.id == id);
     NodeProgress {
         disconnected: state.nodes().filter(|it| !is_connected(it.id)).map(|it| it.id.0).collect(),
         disk_full: node.journal.stats().full,
         disk_stalled: node.journal.is_stalled(),
-        disk_headroom: if node.resource_alarms.local_alarms().disk { 0 } else { headroom },
+        disk_headroom: node.disk_headroom(),
         replicas: replicas.collect(),
     }
 }

@@ -92,7 +92,7 @@ pub(super) async fn collect_views(node: &Node, query: &StatsQuery) -> Views {
     if query.head_timestamps {
         let load = async {
             for view in &mut queues {
-                view.head_timestamp.load(view.id).await;
+                view.head_timestamp.load().await;
             }
         };
         // Results are cached, so the next request continues where this one stops.

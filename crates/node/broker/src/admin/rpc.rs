@@ -306,7 +306,7 @@ fn handle_request(node: &Node, request: AdminRequest) -> BoxFuture<'_, Bytes> {
                 it.reply(Ok(DrainReport::default()))
             }
             AdminRequest::Drain(it) => it.reply(maintenance::drain(node).await),
-            AdminRequest::Evacuate(it) => it.reply(crate::evacuation::request(node)),
+            AdminRequest::Evacuate(it) => it.reply(node.converter.evacuate()),
             AdminRequest::Revive(it) => it.reply(maintenance::revive(node).await),
             AdminRequest::Reset(it) => {
                 it.reply(Box::pin(reset::request(node, it.seed.as_deref(), it.force)).await)

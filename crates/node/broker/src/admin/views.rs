@@ -92,6 +92,7 @@ pub(super) fn queue_stats(view: &QueueView) -> QueueStats {
         idle_since_ms: idle.then(|| clock::to_wall_time(view.last_used_at)),
         state: QueueState::Running,
         counters: queue_counters(&view.counters),
+        conversion_percent: view.conversion_percent,
         head_message_timestamp: view.head_timestamp.get(),
         oldest_ready_ms: view.oldest_ready_at.map(clock::to_wall_time),
         redelivery_loop: view.redelivery_loop,

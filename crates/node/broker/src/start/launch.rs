@@ -9,6 +9,7 @@ use cluster::alarms::Alarms;
 use cluster::channel;
 use cluster::resource_alarms::ResourceAlarms;
 use config::Config;
+use converter::Converter;
 use gateway::context::{GatewayConfig, GatewayContext};
 use journal::position::SyncTracker;
 use journal::recovery::Recovery;
@@ -127,6 +128,14 @@ impl OpenedStorage {
         ));
         let reconciliation = subsystem_config::reconciliation(config);
         let reconciler = Arc::new(Reconciler::new(Arc::clone(&members), reconciliation));
+        let converter = Converter::new(converter::Services {
+            metadata: Arc::clone(metadata_store),
+            shards: Arc::clone(shards),
+            pairs: Arc::clone(&subsystems.pairs),
+            replicas: subsystems.queues.replicas.clone(),
+            reconciler: Arc::clone(&reconciler),
+            segment_bytes: config.journal.segment_size,
+        });
         let memory = runtime::memory::MemoryBudget::new(resource_limits.sizing_limit());
         let sockets = SocketBudget::new(resource_limits.open_files, memory.handshakes.clone());
         let retained_reader = LeaderReader::default();
@@ -190,7 +199,7 @@ impl OpenedStorage {
             listeners: parking_lot::Mutex::default(),
             has_started: AtomicBool::new(false),
             maintenance: watch::channel(false).0,
-            evacuation: watch::Sender::new(crate::evacuation::Evacuation::Idle),
+            converter,
             config: config.clone(),
         });
         retained_reader.0.get_or_init(|| Arc::downgrade(&node));
@@ -321,6 +330,10 @@ fn start_tasks(
     let monitor = crate::limits::run_monitor(sampler, limits, alarms_sender, senders.usage);
     let alarm_forwarder = forward_alarms(alarms, Arc::clone(&node.resource_alarms));
     let shared = || Arc::clone(node);
+    let convert = {
+        let node = shared();
+        async move { node.converter.run(&|| node.disk_headroom()).await }
+    };
     let mut tasks = vec![
         spawn_critical("loss log", failed, losses),
         spawn_critical("loss log monitor", failed, loss_monitor),
@@ -340,7 +353,7 @@ fn start_tasks(
             crate::maintenance::leave_stalled_disk(shared()),
         ),
         spawn_critical("second cluster", failed, crate::second_cluster::run(shared())),
-        spawn_critical("evacuation", failed, crate::evacuation::run(shared())),
+        spawn_critical("converter", failed, convert),
         spawn_critical("capacity monitor", failed, crate::limits::capacities::run(shared())),
     ];
     if node.config.listeners.has(ClientProtocol::Mqtt) {

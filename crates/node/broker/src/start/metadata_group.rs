@@ -30,7 +30,7 @@ use tokio::sync::{Notify, watch};
 use crate::platform::ServiceState;
 use crate::start::local_metadata::LocalMetadata;
 use crate::start::{
-    ClusterComponents, OpenedStorage, StartError, highest_seq, integrity, move_queues,
+    ClusterComponents, OpenedStorage, StartError, highest_seq, integrity, interrupted,
 };
 
 /// How long the only voter waits for its own election and registration. If the disk is too full for
@@ -85,7 +85,7 @@ pub(super) async fn join(
     let cluster = Arc::clone(&subsystems.cluster);
     crate::second_cluster::load(&config.data_dir, &cluster)
         .map_err(|error| StartError(format!("data_dir {}: {error}", config.data_dir.display())))?;
-    let last_move = log.as_ref().and_then(|log| move_queues::find_last_move(opened, log));
+    let last_move = log.as_ref().and_then(|log| interrupted::find_last_move(opened, log));
     if let Some(log) = log {
         cluster.start_metadata_group(log).await.map_err(StartError::new)?;
     }
@@ -155,7 +155,7 @@ pub(super) async fn join(
         ),
     ];
     if is_only_voter {
-        elect_sole_voter(opened, &controller, last_move).await?;
+        elect_sole_voter(opened, &controller).await?;
     }
     if let Some(links) = links {
         links.serve(dispatcher);
@@ -182,42 +182,30 @@ pub(super) async fn join(
             error = opened.wait_for_failure() => return Err(error),
         }
         if has_lost_data {
-            // Before queues move into named journals, which would hide that they were affected.
             let (state, local_id) = (metadata_store.state(), opened.local.node);
             integrity::withdraw_repaired_loss(&config.data_dir, &state, local_id).await;
         }
     }
-    if formed && !is_only_voter {
-        move_queues::run_with_peers(opened, &controller, last_move).await?;
+    if formed {
+        interrupted::settle(opened, &controller, last_move).await?;
     }
     tasks.push(spawn_critical("cluster controller", &opened.failed_sender, controller.run()));
     Ok(ClusterComponents { kv, router, metadata_store, subsystems, number, tasks })
 }
 
-/// Elects the only voter, registers its boot and moves queues into named journals. The log
-/// entry `last_move` is awaited without a timeout, because a running queue must not be moved.
+/// Elects the only voter and registers its boot.
 async fn elect_sole_voter(
     opened: &OpenedStorage,
     controller: &ClusterController,
-    last_move: Option<u64>,
 ) -> Result<(), StartError> {
-    let timeout = async {
-        tokio::time::sleep(SOLE_ELECTION_TIMEOUT).await;
-        if last_move > Some(controller.metadata.applied()) {
-            tracing::warn!(
-                "the journal is slow or full, and no queue can start until an interrupted move into \
-                 a named journal is committed; free disk space"
-            );
-            std::future::pending::<()>().await;
-        }
-        tracing::warn!("the journal is slow or full; metadata changes are delayed");
-    };
     tokio::select! {
         () = controller.elect_sole_voter() => {}
-        () = timeout => return Ok(()),
+        () = tokio::time::sleep(SOLE_ELECTION_TIMEOUT) => {
+            tracing::warn!("the journal is slow or full; metadata changes are delayed");
+        }
         error = opened.wait_for_failure() => return Err(error),
     }
-    move_queues::run(opened, &controller.metadata).await
+    Ok(())
 }
 
 /// Expires lock leases. Has an effect only while this node leads the metadata Raft group.

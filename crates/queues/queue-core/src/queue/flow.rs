@@ -25,6 +25,14 @@ impl Queue {
         Some(Effect::CreditRequest { consumer, last, bytes })
     }
 
+    /// Makes a `no_ack` consumer settle its further deliveries, without a limit on their number.
+    pub fn track_deliveries(&mut self, consumer: ConsumerId, timeout: Option<Millis>) {
+        if let Some(slot) = self.consumers.find(consumer) {
+            let it = &mut self.consumers.at_mut(slot).subscription;
+            (it.no_ack, it.requires_grants, it.prefetch, it.timeout) = (false, false, 0, timeout);
+        }
+    }
+
     /// Whether a consumer can take a message now.
     pub fn has_available_consumer(&self) -> bool {
         self.consumers.next().is_some()

@@ -13,12 +13,12 @@ use model::message::Message;
 use model::sequencing::NodeBoot;
 use queue_shard::command::Settlement;
 use queue_shard::context::ShardContext;
-use queue_shard::rpc::command::{QueueCommand, SeqRange};
+use queue_shard::rpc::command::{GetDelivery, QueueCommand, SeqRange};
 use queue_shard::rpc::response::{QueueEvent, Reply};
 use queue_shard::spec::QueueSpec;
 
 use super::Replica;
-use crate::state_machine::{GetDelivery, QueueStateMachine};
+use crate::state_machine::QueueStateMachine;
 
 /// An event that waits for its body to be read, or for an earlier event.
 #[derive(Debug)]

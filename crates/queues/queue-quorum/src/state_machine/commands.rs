@@ -14,7 +14,7 @@ use queue_shard::settings::TypeSettings;
 
 use super::{Output, QueueStateMachine};
 use crate::state_machine::deduplication::PublishKey;
-use crate::state_machine::store::{Context, Published, Store};
+use crate::state_machine::store::{Context, Owner, Published, Store};
 
 impl QueueStateMachine {
     pub(super) fn apply_command(&mut self, cx: &mut Context<'_>, command: QueueCommand) {
@@ -53,7 +53,8 @@ impl QueueStateMachine {
             QueueCommand::Count => cx.reply(self.count_reply()),
             QueueCommand::Delete(conditions) => self.delete(cx, conditions),
             QueueCommand::Hello => {
-                self.detach_earlier_boots(cx, sender);
+                let is_sender = |(it, _): Owner| it.node == sender.node && it.boot <= sender.boot;
+                self.detach_failed_node(cx, &self.held_by(&is_sender));
                 self.applied_commands.remove_earlier_boots(sender);
                 self.refusals.remove_earlier_boots(sender);
             }
@@ -67,8 +68,12 @@ impl QueueStateMachine {
                     cx.reply(Reply::Lost);
                 }
             }
-            // The last two are sent only to queues without a Raft group.
-            QueueCommand::Noop | QueueCommand::SettleFetched { .. } | QueueCommand::Skipped => {}
+            // It was submitted before the conversion of the queue.
+            QueueCommand::SettleFetched { ranges, outcome, .. } => {
+                self.store.apply(cx, &mut self.stats, QueueCommand::Settle { ranges, outcome });
+            }
+            // The latter is sent only to temporary queues.
+            QueueCommand::Noop | QueueCommand::Skipped => {}
             QueueCommand::Configure(settings) => {
                 // The leader encoded the settings in a version that all members support.
                 if let Ok(settings) = model::codec::decode(&settings) {

@@ -1,14 +1,13 @@
 //! The results of applying a log entry.
 
 use model::DecodeError;
-use model::id::{ConnectionId, ConsumerId, Seq};
+use model::id::{ConsumerId, Seq};
 use model::message::Message;
 use model::sequencing::NodeBoot;
 use queue_core::effect::{Effect, Removals};
 use queue_shard::discards::DiscardReason;
-use queue_shard::rpc::command::PublishedMessage;
+use queue_shard::rpc::command::{GetDelivery, PublishedMessage};
 use queue_shard::rpc::response::Reply;
-use serde::{Deserialize, Serialize};
 
 /// A result of applying an entry. Outputs must be executed in order.
 #[derive(Debug)]
@@ -52,18 +51,4 @@ pub enum Output {
     Gap { sender: NodeBoot, expected: u64 },
     /// An entry or a command was rejected as malformed.
     Malformed(DecodeError),
-}
-
-/// A message fetched with `basic.get`. Snapshots store it until it is settled, so a new field needs
-/// a new version.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GetDelivery {
-    pub sender: NodeBoot,
-    pub number: u64,
-    pub connection: ConnectionId,
-    pub seq: Seq,
-    pub redelivered: bool,
-    pub delivery_count: u32,
-    pub remaining: u64,
-    pub no_ack: bool,
 }

@@ -22,16 +22,16 @@ use queue_shard::command::{
 };
 use queue_shard::forwarder::{Backlog, Cause};
 use queue_shard::rpc::command::{
-    AckMode, ConsumerSpec, LEADER_SENDER, PublishedMessage, QueueCommand, SeqRange,
+    AckMode, ConsumerSpec, GetDelivery, LEADER_SENDER, PublishedMessage, QueueCommand, SeqRange,
 };
 use queue_shard::rpc::response::Reply;
 use queue_shard::settings::TypeSettings;
 use queue_shard::view::{ConsumerView, QueueView};
 use serde::{Deserialize, Serialize};
 
+use super::Output;
 use super::stats::Stats;
 use super::store::{Context, MessageStore, Owner, Published};
-use super::{GetDelivery, Output};
 
 /// Describes a publish to `queue`.
 pub(crate) fn new_message(queue: &Queue, seq: Seq, publish: &PublishedMessage) -> NewMessage {
@@ -74,6 +74,24 @@ impl QueueStore {
             gets: BTreeMap::new(),
             moves: BTreeMap::new(),
             effects: Vec::new(),
+        }
+    }
+
+    /// Like [`Self::new`], for a queue in use, with the holders of its messages that are not subscribed.
+    pub(super) fn held(
+        queue: Queue,
+        cancelled: &[ConsumerSpec],
+        gets: Vec<GetDelivery>,
+        moves: Vec<(Seq, Owner)>,
+    ) -> Self {
+        Self {
+            cancelled: cancelled
+                .iter()
+                .map(|it| (it.consumer, (it.node_boot, it.connection)))
+                .collect(),
+            gets: gets.into_iter().map(|get| (get.seq, get)).collect(),
+            moves: moves.into_iter().collect(),
+            ..Self::new(queue)
         }
     }
 

@@ -13,19 +13,19 @@ use queue_shard::browse::Messages;
 use queue_shard::command::{ConsumeResult, DeleteConditions, DeleteResult};
 use queue_shard::forwarder::{Backlog, Cause};
 use queue_shard::rpc::command::{
-    ConsumerSpec, LEADER_SENDER, PublishedMessage, QueueCommand, SeqRange,
+    ConsumerSpec, GetDelivery, LEADER_SENDER, PublishedMessage, QueueCommand, SeqRange,
 };
 use queue_shard::rpc::response::Reply;
 use queue_shard::settings::TypeSettings;
 use queue_shard::view::{ConsumerView, QueueView};
 use serde::{Deserialize, Serialize};
 
+use super::Output;
 use super::delay::DelayStore;
 use super::queue::QueueStore;
 use super::retained::RetainedStore;
 use super::stats::Stats;
 use super::stream::StreamStore;
-use super::{GetDelivery, Output};
 
 /// A connection, and the boot of the node that hosts it.
 pub(crate) type Owner = (NodeBoot, ConnectionId);

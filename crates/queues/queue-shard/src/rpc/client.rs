@@ -35,6 +35,7 @@
 //! Deliveries that the queue does not track are never skipped or resent. A classic queue resends
 //! nothing: in step 2 it removes the node's consumers and requeues their messages.
 
+mod conversion;
 pub(super) mod failover;
 mod outage;
 mod publishes;
@@ -400,7 +401,7 @@ impl QueueClient {
         credit: BaseCredit,
     ) {
         let consumer = spec.consumer;
-        let state = LocalConsumer::new(outboxes.acquire(connection), spec, credit);
+        let state = LocalConsumer::new(Some(outboxes.acquire(connection)), spec, credit);
         if let Some(mut old) = self.consumers.insert(consumer, state) {
             old.deactivate(outboxes);
         }
@@ -499,13 +500,7 @@ impl QueueClient {
             self.submit_queries(now);
         }
         if self.deferral_deadline().is_some_and(|deadline| deadline <= now) {
-            for Request { command, reply_to } in self.failover.take_deferred() {
-                // The connection may have closed in the meantime.
-                let is_active = subscriber(&command).is_none_or(|it| self.is_active(it));
-                if is_active && !is_abandoned(&command, &reply_to) {
-                    self.push(now, command, Waiter::Reply(reply_to));
-                }
-            }
+            self.submit_deferred(now);
         }
         if self.resend_deadline().is_none_or(|deadline| deadline > now) {
             return;

@@ -109,8 +109,8 @@ pub enum QueueCommand {
     Touch,
     /// Deletes the queue if the conditions hold.
     Delete(DeleteConditions),
-    /// The first command of every boot. Removes the consumers of the node's earlier boots and
-    /// requeues their messages.
+    /// Removes the consumers of the sender's node and requeues their messages. The first command of
+    /// every boot, and of a client that has reset its state for a queue that is now a Raft group.
     Hello,
     /// Asks a new leader to resend the sender's unsettled deliveries, except for `received`, which
     /// is sorted by holder and sequence number.
@@ -135,8 +135,8 @@ pub enum QueueCommand {
     ForgetKeys { keep: u32 },
     /// Like `ConnectionLost`, for a connection of any node. Its deliveries do not count as failed.
     Evict { connection: ConnectionId },
-    /// Queues without a Raft group only, from cluster version 2: like `Settle`, but ignores the fetched messages
-    /// that `connection` does not hold.
+    /// From cluster version 2: like `Settle`, but a queue without a Raft group ignores the fetched
+    /// messages that `connection` does not hold.
     SettleFetched { connection: ConnectionId, ranges: Vec<SeqRange>, outcome: Settlement },
     /// Temporary queues only, from cluster version 2: replaces a publish that was confirmed without
     /// the queue. If that publish has arrived after all, this is a duplicate and has no effect.
@@ -185,6 +185,20 @@ impl AckMode {
     pub fn no_ack(self) -> bool {
         self != Self::Client
     }
+}
+
+/// A message fetched with `basic.get`. Snapshots store it until it is settled, so a new field needs
+/// a new version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GetDelivery {
+    pub sender: NodeBoot,
+    pub number: u64,
+    pub connection: ConnectionId,
+    pub seq: Seq,
+    pub redelivered: bool,
+    pub delivery_count: u32,
+    pub remaining: u64,
+    pub no_ack: bool,
 }
 
 /// A message to enqueue, with its delivery options.
@@ -253,6 +267,13 @@ pub struct ConsumerSpec {
 }
 
 impl ConsumerSpec {
+    /// Lets the node acknowledge for an untracked consumer, whose deliveries a failover could lose.
+    pub fn track(&mut self) {
+        if self.acks == AckMode::Untracked {
+            self.acks = AckMode::Node;
+        }
+    }
+
     /// Returns the subscription for the state machine of a queue with these `semantics`.
     pub fn to_subscription(&self, semantics: Semantics, window_bytes: u32) -> Subscription {
         // The client of a tracked `no_ack` consumer may read as slowly as that of an untracked one.

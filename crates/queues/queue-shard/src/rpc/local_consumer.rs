@@ -28,9 +28,13 @@ pub(super) struct LocalConsumer {
 }
 
 impl LocalConsumer {
-    pub(super) fn new(outbox: OutboxId, spec: Box<ConsumerSpec>, credit: BaseCredit) -> Self {
+    pub(super) fn new(
+        outbox: Option<OutboxId>,
+        spec: Box<ConsumerSpec>,
+        credit: BaseCredit,
+    ) -> Self {
         Self {
-            outbox: Some(outbox),
+            outbox,
             spec,
             unsettled: RangeSet::default(),
             granted: 0,

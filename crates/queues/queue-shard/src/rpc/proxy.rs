@@ -117,7 +117,11 @@ impl QueueProxy {
             QueueOp::Request(command, reply_to) => self.submit(cx, command, reply_to),
             QueueOp::Consume(consume) => {
                 let ConsumeRequest { spec, connection, credit, reply_to } = *consume;
-                let spec = Box::new(spec);
+                let mut spec = Box::new(spec);
+                // The request may have been made before the queue became a Raft group.
+                if self.spec.placement.is_group() {
+                    spec.track();
+                }
                 self.client.add_consumer(&mut cx.outboxes, &connection, spec.clone(), credit);
                 self.submit(cx, QueueCommand::Consume(spec), reply_to);
             }

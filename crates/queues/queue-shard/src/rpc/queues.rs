@@ -12,7 +12,7 @@ use model::version::V2;
 use crate::command::{self, Enqueue, InternalEvent, QueueOp, ShardEvent};
 use crate::context::ShardContext;
 use crate::queue_type::{Enqueued, Publisher, QueueType};
-use crate::rpc::client::{PendingPublish, Waiter};
+use crate::rpc::client::{PendingPublish, QueueClient, Waiter};
 use crate::rpc::command::{Admission, PublishedMessage, QueueCommand};
 use crate::rpc::proxy::QueueProxy;
 use crate::rpc::transport::QueueTransport;
@@ -36,6 +36,9 @@ pub trait RpcQueue: fmt::Debug + Send {
     /// The proxy through which local connections use the queue.
     fn proxy(&mut self) -> &mut QueueProxy;
 
+    /// The client of that proxy, for the type that continues the queue.
+    fn into_client(self) -> QueueClient;
+
     /// Applies an operation, passing those of clients to [`QueueProxy::handle`].
     fn handle(&mut self, cx: &mut ShardContext, op: QueueOp);
 
@@ -58,7 +61,7 @@ pub trait RpcQueue: fmt::Debug + Send {
     fn reports_stats(&self) -> bool;
 
     /// The queue's statistics, as known to this node.
-    fn view(&self) -> QueueView;
+    fn view(&self, cx: &ShardContext) -> QueueView;
 }
 
 /// All queues of type `Q` on one shard.
@@ -92,6 +95,20 @@ impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
         let open = || Box::new(Q::open(cx, Arc::clone(&self.cluster), spec));
         self.queues.entry(id).or_insert_with(open);
         self.mark_dirty(cx, id);
+    }
+
+    fn hand_over(&mut self, cx: &mut ShardContext, spec: &QueueSpec) -> Option<QueueClient> {
+        let mut queue = self.queues.remove(&spec.id)?;
+        cx.unschedule(spec.id, queue.proxy().deadline);
+        Some(queue.into_client())
+    }
+
+    fn take_over(&mut self, cx: &mut ShardContext, id: QueueId, mut client: QueueClient) {
+        if let Some(queue) = self.queues.get_mut(&id) {
+            let proxy = queue.proxy();
+            client.continue_with_group(cx.now, &mut cx.outboxes, proxy.client.leader());
+            proxy.client = client;
+        }
     }
 
     fn publish(
@@ -140,7 +157,7 @@ impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
     fn handle(&mut self, cx: &mut ShardContext, id: QueueId, op: QueueOp) {
         let Some(queue) = self.mark_dirty(cx, id) else { return };
         match op {
-            QueueOp::View { reply_tx } => command::send_reply(reply_tx, Some(queue.view())),
+            QueueOp::View { reply_tx } => command::send_reply(reply_tx, Some(queue.view(cx))),
             QueueOp::Remove => {
                 cx.unschedule(id, queue.proxy().deadline);
                 if let Some(removed) = self.queues.remove(&id) {
@@ -200,8 +217,8 @@ impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
         listed.map(|(id, _)| *id).collect()
     }
 
-    fn view(&self, _: &ShardContext, id: QueueId) -> Option<QueueView> {
-        self.queues.get(&id).filter(|queue| queue.reports_stats()).map(|queue| queue.view())
+    fn view(&self, cx: &ShardContext, id: QueueId) -> Option<QueueView> {
+        self.queues.get(&id).filter(|queue| queue.reports_stats()).map(|queue| queue.view(cx))
     }
 
     fn highest_delivered(&self) -> Vec<(QueueId, Seq)> {

@@ -45,6 +45,11 @@ impl ReplyTo {
         }
     }
 
+    /// The sender and the number of a command from another node.
+    pub fn remote_command(&self) -> Option<(NodeBoot, u64)> {
+        if let Self::Remote { client, number } = self { Some((client.to, *number)) } else { None }
+    }
+
     pub(crate) fn is_none(&self) -> bool {
         matches!(self, Self::None)
     }

@@ -186,6 +186,8 @@ response! {
         /// Why the ready messages are not being delivered: `paused`, `rate`, `max_unacked`,
         /// `groups`, `retries` or `consumers`. Absent if none is ready, and for a stream.
         waiting_for: String = stats.waiting_for.map(WaitReason::as_str).map(str::to_owned),
+        /// Present while a classic queue with one copy is being converted to a replicated one.
+        conversion_percent: u8 = stats.conversion_percent,
         /// Present only while `group-by` is in effect.
         message_groups: MessageGroups =
             grouping.map(|grouping| MessageGroups::new(grouping, stats.groups.unwrap_or_default())),

@@ -208,7 +208,7 @@ impl QueueClient {
 
     /// Resubscribes the local consumers with the new leader. In a pair, new subscriptions and deletions
     /// of an unused queue follow after `RESUBSCRIPTION_TIME`, so that they find those of all nodes.
-    fn resubscribe(&mut self, now: Timestamp) {
+    pub(super) fn resubscribe(&mut self, now: Timestamp) {
         let mut requested = BTreeSet::new();
         if let Failover::Resubscribe(pair) = &mut self.failover {
             pair.resubscribed_at = now + RESUBSCRIPTION_TIME;
@@ -238,6 +238,15 @@ impl QueueClient {
                 self.parked.push(PendingCommand { command, waiter, submitted_at: now });
             }
             (waiter, _) => _ = self.push(now, command, waiter),
+        }
+    }
+
+    pub(super) fn submit_deferred(&mut self, now: Timestamp) {
+        for request in self.failover.take_deferred() {
+            // The connection may have closed in the meantime.
+            if subscriber(&request.command).is_none_or(|it| self.is_active(it)) {
+                self.retry(now, request);
+            }
         }
     }
 
