@@ -77,6 +77,12 @@ impl ClusterBuilder {
         self
     }
 
+    /// Keeps each classic queue on its home node alone.
+    #[must_use]
+    pub fn single_copy(self) -> Self {
+        self.set("classic_queue.group_size", "1")
+    }
+
     /// Sets a configuration key on one node.
     #[must_use]
     pub fn set_on(mut self, node: usize, key: &str, value: impl Into<String>) -> Self {
@@ -464,6 +470,15 @@ impl Cluster {
     /// Fetches a queue of the virtual host `/` from a node's management API.
     pub fn queue_info(&self, node: usize, queue: &str) -> Value {
         self.api(node).get_json(&format!("queues/%2F/{}", encode_segment(queue)))
+    }
+
+    /// Waits until `node` reports three current copies of a classic queue.
+    pub fn await_copies(&self, node: usize, queue: &str) {
+        crate::wait::until(&format!("{queue} has three copies"), || {
+            self.queue_info(node, queue)["synchronised_slave_nodes"]
+                .as_array()
+                .is_some_and(|it| it.len() == 2)
+        });
     }
 
     /// Returns the total resident memory of the running nodes.

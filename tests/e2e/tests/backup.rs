@@ -72,7 +72,7 @@ fn body(number: usize) -> String {
 
 /// Starts three nodes, with a backlog in a queue of each type on the first.
 fn start_source() -> Cluster {
-    let cluster = ClusterBuilder::new().start();
+    let cluster = ClusterBuilder::new().single_copy().start();
     let api = cluster.api(0);
     assert_eq!(api.put("journals/j", &json!({"node": "n0", "backup": "n1"})).status, 201);
     await_in_sync(&cluster, 0);

@@ -94,7 +94,7 @@ fn order_is_preserved_through_another_node(cluster: &Cluster) {
 
 #[test]
 fn queues_recover_from_crashes_of_their_home_node() {
-    let mut cluster = ClusterBuilder::new().start();
+    let mut cluster = ClusterBuilder::new().single_copy().start();
     declare_and_consume_fail_while_home_node_is_down(&mut cluster);
     e2e::scenarios!(
         remote_publisher_gets_each_confirm_once_when_home_node_crashes(&mut cluster),

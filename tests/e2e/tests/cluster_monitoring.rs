@@ -17,7 +17,7 @@ const NODE_NAMES: [&str; 3] = ["leveret@n0", "leveret@n1", "leveret@n2"];
 
 #[test]
 fn listings_and_health_checks_cover_the_cluster() {
-    let mut cluster = ClusterBuilder::new().start();
+    let mut cluster = ClusterBuilder::new().single_copy().start();
     every_node_shows_the_whole_cluster(&cluster);
     // The health checks below must list only their own queues.
     cluster.channel(0).delete_queue(1, "quorum").unwrap();

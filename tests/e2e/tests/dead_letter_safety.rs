@@ -68,7 +68,7 @@ fn sum_metric(cluster: &mut Cluster, parts: &[&str]) -> u64 {
 
 #[test]
 fn dead_letters_outlast_a_full_or_unavailable_target() {
-    let mut cluster = ClusterBuilder::new().start();
+    let mut cluster = ClusterBuilder::new().single_copy().start();
     let response = cluster.api(0).put("journals/j", &json!({ "node": "n0", "backup": "n1" }));
     assert_eq!(response.status, 201, "{}", response.text());
     pair::await_in_sync(&cluster, 0);

@@ -275,7 +275,8 @@ fn direct_replies_that_wait_for_a_link_stop_their_publisher() {
 
 #[test]
 fn deleting_a_queue_discards_its_publishes_that_wait_for_a_link() {
-    let mut cluster = ClusterBuilder::new().set("cluster.silence_timeout", "60s").start();
+    let mut cluster =
+        ClusterBuilder::new().single_copy().set("cluster.silence_timeout", "60s").start();
     let leader = until_some("the metadata group has a leader", || cluster.metadata_leader());
     let follower = (leader + 1) % 3;
     cluster.channel(follower).declare_queue(1, "q", DURABLE, &table! {}).unwrap();
@@ -346,7 +347,8 @@ fn secret_is_rotated_with_two_rolling_restarts() {
 
 #[test]
 fn minority_refuses_metadata_changes_after_one_timeout_and_keeps_routing() {
-    let mut cluster = ClusterBuilder::new().set("quorum_queue.publish_timeout", "1s").start();
+    let mut cluster =
+        ClusterBuilder::new().single_copy().set("quorum_queue.publish_timeout", "1s").start();
     let mut client = cluster.channel(0);
     client.declare_queue(1, "local", DURABLE, &table! {}).unwrap();
     client.declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
@@ -593,7 +595,7 @@ fn wiped_node_rejoins_as_new_incarnation() {
 /// A forgotten node that starts on its old data exits and tells the operator to reset it.
 #[test]
 fn forgotten_node_must_be_reset_before_rejoining() {
-    let mut cluster = ClusterBuilder::new().start();
+    let mut cluster = ClusterBuilder::new().single_copy().start();
     let mut client = cluster.channel(2);
     client.declare_queue(1, "home", DURABLE, &table! {}).unwrap();
     client.declare_queue(1, "shared", DURABLE, &quorum_arguments()).unwrap();

@@ -70,7 +70,7 @@ fn cloned_data_directory_is_refused(cluster: &mut Cluster, backup: &Path) {
 
 #[test]
 fn copied_data_directory_is_refused_until_reincarnated() {
-    let mut cluster = ClusterBuilder::new().start();
+    let mut cluster = ClusterBuilder::new().single_copy().start();
     let mut client = cluster.channel(2);
     client.declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
     client.declare_queue(1, "here", DURABLE, &table! {}).unwrap();
@@ -144,7 +144,7 @@ fn reincarnate_validates_the_data_directory(single: &mut Node) {
 
 #[test]
 fn single_node_recovers_from_permanent_majority_loss() {
-    let mut cluster = ClusterBuilder::new().set("cluster.name", "shop").start();
+    let mut cluster = ClusterBuilder::new().single_copy().set("cluster.name", "shop").start();
     let mut client = cluster.channel(1);
     client.declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
     client.declare_exchange(1, "x", "direct", DURABLE, &table! {}).unwrap();

@@ -56,7 +56,7 @@ pub(crate) fn await_three_voters(cluster: &Cluster, queue: &str) {
 
 #[test]
 fn a_node_with_a_truncated_journal_does_not_vote_until_it_has_resynchronised() {
-    let mut cluster = ClusterBuilder::new().start();
+    let mut cluster = ClusterBuilder::new().single_copy().start();
     cluster.channel(0).declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
     cluster.channel(2).declare_queue(1, "local", DURABLE, &table! {}).unwrap();
     fill(&cluster, 2, "local", 3);

@@ -76,7 +76,7 @@ fn await_voters(cluster: &Cluster, via: usize, queue: &str, nodes: &[usize]) {
 
 #[test]
 fn http_and_cli_refuse_invalid_operations_without_side_effects() {
-    let mut cluster = ClusterBuilder::new().start();
+    let mut cluster = ClusterBuilder::new().single_copy().start();
     let mut client = cluster.channel(0);
     client.declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
     client.declare_queue(1, "one", DURABLE, &single_member_args()).unwrap();

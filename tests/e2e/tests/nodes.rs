@@ -154,7 +154,7 @@ fn concurrent_rebalance_is_refused_cluster_wide() {
 
 #[test]
 fn a_forgotten_node_leaves_no_member_behind() {
-    let mut cluster = ClusterBuilder::new().start();
+    let mut cluster = ClusterBuilder::new().single_copy().start();
     let mut client = cluster.channel(0);
     let names: Vec<String> = (0..5).map(|number| format!("q{number}")).collect();
     for name in &names {

@@ -352,7 +352,7 @@ fn only_a_subscriber_that_was_skipped_loses_its_channel() {
 
 #[test]
 fn late_requeue_of_a_fetched_message_is_ignored() {
-    let cluster = ClusterBuilder::new().proxied().start();
+    let cluster = ClusterBuilder::new().single_copy().proxied().start();
     let mut home = cluster.channel(0);
     home.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     home.publish_to_queue(1, "q", "job").unwrap();
@@ -557,8 +557,11 @@ fn failed_deletion_does_not_run_after_the_partition() {
 
 #[test]
 fn queues_of_a_silent_node_are_not_deleted() {
-    let mut cluster =
-        ClusterBuilder::new().proxied().set("quorum_queue.publish_timeout", "2s").start();
+    let mut cluster = ClusterBuilder::new()
+        .single_copy()
+        .proxied()
+        .set("quorum_queue.publish_timeout", "2s")
+        .start();
     let mut publisher = cluster.channel(0);
     let single = table! { "x-queue-type" => "quorum", "x-quorum-initial-group-size" => 1 };
     publisher.declare_queue(1, "classic", DURABLE, &table! {}).unwrap();

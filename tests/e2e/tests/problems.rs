@@ -34,7 +34,8 @@ fn await_problems(cluster: &Cluster, expected: &[&str]) -> i32 {
 
 #[test]
 fn doctor_and_stop_check_follow_node_failures_without_waking_queues() {
-    let mut cluster = ClusterBuilder::new().set("quorum_queue.hibernate_after", "1s").start();
+    let mut cluster =
+        ClusterBuilder::new().single_copy().set("quorum_queue.hibernate_after", "1s").start();
     let api = cluster.api(0);
     let mut client = cluster.channel(0);
     client.declare_queue(1, "quorum", DURABLE, &quorum_arguments()).unwrap();

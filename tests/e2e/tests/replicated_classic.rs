@@ -6,18 +6,18 @@ use e2e::client::basic::EXCLUSIVE_CONSUMER;
 use e2e::client::topology::{AUTO_DELETE, DURABLE, PASSIVE};
 use e2e::cluster::{Cluster, ClusterBuilder};
 use e2e::codec::Table;
-use e2e::content::Properties;
+use e2e::content::{Delivery, Properties};
 use e2e::load::Rng;
+use e2e::pair::SYNC_TIMEOUT;
 use e2e::table;
 use e2e::wait::{until, until_equal};
+use e2e::workload::WorkloadSpec;
 use serde_json::json;
 
 const RECONCILIATION: &str = "quorum_queue.continuous_membership_reconciliation";
 
 fn setup() -> ClusterBuilder {
-    ClusterBuilder::new()
-        .set("classic_queue.group_size", "3")
-        .set(&format!("{RECONCILIATION}.trigger_interval"), "200ms")
+    ClusterBuilder::new().set(&format!("{RECONCILIATION}.trigger_interval"), "200ms")
 }
 
 /// Starts three nodes, on which queues whose names start with `single` have one copy.
@@ -27,12 +27,6 @@ fn start() -> Cluster {
         json!({"pattern": "^single", "definition": {"ha-mode": "exactly", "ha-params": 1}});
     assert_eq!(cluster.api(0).put("policies/%2F/single", &opt_out).status, 201);
     cluster
-}
-
-fn await_copies(cluster: &Cluster, node: usize, queue: &str) {
-    until_equal(&format!("the synchronised followers of {queue}"), &Some(2), || {
-        cluster.queue_info(node, queue)["synchronised_slave_nodes"].as_array().map(Vec::len)
-    });
 }
 
 fn publish(client: &mut Client, queue: &str, count: usize) {
@@ -110,7 +104,7 @@ fn messages_outlive_every_disk_that_confirmed_them() {
         publish(&mut client, queue, 20);
     }
     for node in 0..3 {
-        await_copies(&cluster, node, "orders");
+        cluster.await_copies(node, "orders");
         cluster.kill(node);
         cluster.node(node).wipe();
         cluster.start(node);
@@ -189,7 +183,7 @@ fn a_dead_node_loses_its_metadata_vote_until_it_returns() {
     };
     cluster.kill(0);
     await_log(&mut cluster, "no longer counts towards the metadata majority");
-    await_copies(&cluster, 2, "orders");
+    cluster.await_copies(2, "orders");
     cluster.kill(1);
     let mut client = cluster.channel(2);
     client.declare_queue(1, "later", DURABLE, &table! {}).unwrap();
@@ -197,4 +191,45 @@ fn a_dead_node_loses_its_metadata_vote_until_it_returns() {
     cluster.start(1);
     cluster.start(0);
     await_log(&mut cluster, "promoted node to metadata voter");
+}
+
+#[test]
+fn conversion_keeps_a_paged_backlog_and_disturbs_no_client() {
+    const BACKLOG: usize = 20_000;
+    let mut cluster = start();
+    let mut home = confirming(&cluster, 0);
+    for queue in ["single.backlog", "single.local", "single.remote"] {
+        home.declare_queue(1, queue, DURABLE, &table! {}).unwrap();
+    }
+    publish(&mut home, "single.backlog", BACKLOG);
+    let held = [0, 1].map(|node| {
+        let mut client = cluster.channel(node);
+        let tag = client.await_get_unacked(1, "single.backlog").tag;
+        (client, tag)
+    });
+    let loads = [("single.local", 0), ("single.remote", 1)].map(|(queue, node)| {
+        let load = WorkloadSpec::new(queue, &[cluster.amqp(node)], &[cluster.amqp(node)]).start();
+        load.await_more_confirms(50);
+        load
+    });
+    assert_eq!(cluster.api(0).delete("policies/%2F/single").status, 204);
+    for queue in ["single.backlog", "single.local", "single.remote"] {
+        cluster.await_copies(1, queue);
+    }
+    for load in loads {
+        load.await_more_confirms(50);
+        let report = load.finish(SYNC_TIMEOUT);
+        report.assert_valid();
+        assert_eq!((report.nacked, report.sessions), (0, (1, 1)), "{report}");
+    }
+    for (mut client, tag) in held {
+        client.ack(1, tag, false).unwrap();
+        client.inspect_queue(1, "single.backlog").unwrap();
+    }
+    cluster.kill(0);
+    cluster.node(0).wipe();
+    cluster.await_depth(1, "single.backlog", u32::try_from(BACKLOG - 2).unwrap());
+    let messages = cluster.channel(1).consume_ready(1, "single.backlog").unwrap();
+    assert!(messages.iter().all(|it| !it.redelivered));
+    assert!(messages.iter().map(Delivery::text).eq((2..BACKLOG).map(|n| n.to_string())));
 }

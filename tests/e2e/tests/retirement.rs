@@ -15,7 +15,7 @@ const STREAM_MESSAGES: u32 = 10;
 /// Declares every type of queue on `n0`, and uses them through the other nodes. The queues in
 /// `unconsumed` get their consumers at the end.
 fn start_cluster(unconsumed: &[&str]) -> (Cluster, Vec<Workload>) {
-    let cluster = ClusterBuilder::new().start();
+    let cluster = ClusterBuilder::new().single_copy().start();
     for (name, backup) in [("j", "n1"), ("single", "")] {
         let journal = json!({ "node": "n0", "backup": backup });
         assert_eq!(cluster.api(0).put(&format!("journals/{name}"), &journal).status, 201);
@@ -104,11 +104,12 @@ fn interrupted_retirement_loses_nothing_and_fails_no_client() {
 fn retirement_continues_after_the_node_has_crashed() {
     // The crash would cancel a consumer of `classic`.
     let (mut cluster, loads) = start_cluster(&["backlog", "classic"]);
-    // The first crash meets the copy, the second the replication of the new journal.
-    for has_moved in [false, true] {
+    // The first crash meets the conversions, the second the moves of the members.
+    for is_converted in [false, true] {
         until_some_within(SYNC_TIMEOUT, "the retirement has advanced", || {
             let step = cluster.api(1).post("nodes/leveret@n0/retire", &json!({}));
-            let is_due = !has_moved || step.text().contains("journal 'moved-");
+            let is_due =
+                !is_converted || cluster.queue_info(1, "backlog")["members"][1].is_string();
             (step.status == 200 && is_due).then_some(())
         });
         cluster.kill(0);
@@ -127,15 +128,12 @@ fn retirement_continues_after_the_node_has_crashed() {
 #[test]
 fn transient_messages_survive_two_retirements() {
     const BATCH: usize = 50;
-    let mut cluster = ClusterBuilder::new().start();
+    let mut cluster = ClusterBuilder::new().single_copy().start();
     let journal = json!({ "node": "n0", "backup": "n1" });
     assert_eq!(cluster.api(0).put("journals/j", &journal).status, 201);
     await_in_sync(&cluster, 0);
-    let queues = [
-        ("durable", DURABLE, table! {}),
-        ("non-durable", 0, table! {}),
-        ("paired", DURABLE, table! { "x-journal" => "j" }),
-    ];
+    let queues =
+        [("durable", DURABLE, table! {}), ("paired", DURABLE, table! { "x-journal" => "j" })];
     let mut client = cluster.channel(0);
     for (queue, flags, arguments) in &queues {
         client.declare_queue(1, queue, *flags, arguments).unwrap();

@@ -95,11 +95,8 @@ fn grown_cluster_survives_its_first_node() {
         runbook.target(&cluster, 0);
         cluster.channel(0).declare_queue(1, "q", DURABLE, &table! {}).unwrap();
         fill(&cluster, 0, "q", 10);
-        runbook.set("NODE", "n0");
-        runbook.set("JOURNAL", "moved");
-        runbook.set("PATTERN", "^q$");
+        runbook.set("JOURNAL", "j");
         runbook.set("NEW_NODE", "n1");
-        runbook.run("Select the classic queues");
         cluster.node(0).set("cluster.secret", SECRET);
         cluster.node(0).restart();
         runbook.run("Open the peer port");
@@ -110,11 +107,7 @@ fn grown_cluster_survives_its_first_node() {
             assert!(runbook.run("Start the new nodes").contains("leveret@n2"));
         }
         runbook.target(&cluster, 0);
-        runbook.run("Replicate the quorum queues");
-        for journal in ["moved", "j"] {
-            runbook.set("JOURNAL", journal);
-            runbook.run("Give each journal a backup");
-        }
+        runbook.run("Give each journal a backup");
         assert_survives_loss(&mut cluster, 0, loads);
         assert_ten_messages(&cluster, 2);
     });
@@ -139,7 +132,6 @@ fn replacement_node_receives_all_messages() {
         runbook.target(&cluster, 3);
         assert!(runbook.run("Start the new node").contains("leveret@n3"));
         runbook.target(&cluster, 1);
-        runbook.run("Restore the quorum queues");
         runbook.run("Restore the journal pairs");
         assert_survives_loss(&mut cluster, 1, loads);
     });
@@ -148,7 +140,7 @@ fn replacement_node_receives_all_messages() {
 #[test]
 fn damaged_node_is_repaired_or_rebuilt() {
     follow("damaged-disk.md", |runbook| {
-        let mut cluster = ClusterBuilder::new().start();
+        let mut cluster = ClusterBuilder::new().single_copy().start();
         let loads = start_light_load(&cluster);
         let directory = cluster.node(0).directory.clone();
         cluster.channel(0).declare_queue(1, "unreplicated", DURABLE, &table! {}).unwrap();

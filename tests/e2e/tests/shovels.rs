@@ -494,7 +494,7 @@ fn put_predeclared_shovel(cluster: &Cluster, mut overrides: Value) -> usize {
 
 #[test]
 fn local_destination_on_a_stopped_node_loses_nothing() {
-    let mut cluster = ClusterBuilder::new().start();
+    let mut cluster = ClusterBuilder::new().single_copy().start();
     let owner = put_predeclared_shovel(&cluster, json!({}));
     let (api, host) = (cluster.api(owner), (owner + 1) % 3);
     declare(&mut cluster.channel(host), "destination");

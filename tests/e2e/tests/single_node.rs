@@ -27,7 +27,6 @@ fn start_single() -> Cluster {
         .joining_node(1, 0)
         .joining_node(2, 0)
         .set_on(0, "cluster.secret", "")
-        .set(&format!("{RECONCILIATION}.enabled"), "true")
         .set(&format!("{RECONCILIATION}.trigger_interval"), "200ms")
         .prepare();
     cluster.start(0);
@@ -232,95 +231,12 @@ fn a_recovery_preview_leaves_the_identity_unchanged() {
 }
 
 #[test]
-fn an_existing_classic_queue_gets_a_backup_and_survives_the_first_node() {
-    let mut cluster = start_single();
-    let api = cluster.api(0);
-    assert_eq!(api.put("journals/j", &json!({ "node": "n0" })).status, 201);
-    let policy = json!({
-        "pattern": "^classic$", "apply-to": "classic_queues", "definition": { "x-journal": "j" }
-    });
-    assert_eq!(api.put("policies/%2F/paired", &policy).status, 201);
-
-    // Undoing the move in the node's journal and store leaves the state of a crash after the copy.
-    let journal = cluster.node(0).directory.join("journal");
-    let old = cluster.node(0).temp_dir().join("old");
-    cluster.node(0).stop();
-    copy_dir(&journal, &old);
-    cluster.node(0).start();
-    cluster.node(0).stop();
-    fs::remove_dir_all(&journal).unwrap();
-    copy_dir(&old, &journal);
-    for newer in ["metadata", "positions"] {
-        fs::remove_dir_all(journal.with_file_name(newer)).unwrap();
-    }
-    cluster.node(0).start();
-    until("the queues move again", || cluster.node(0).log().matches("moving queues").count() == 2);
-
-    grow(&mut cluster);
-    assert_eq!(leveretctl(&api, &["journal", "set_backup", "j", "n1"]).code, 0);
-    await_in_sync(&cluster, 0);
-    cluster.kill(0);
-    await_active(&cluster, 1);
-    await_messages(&cluster, 2);
-    let mut client = cluster.channel(2);
-    for number in 0..10 {
-        assert_eq!(client.await_get(1, "classic").text(), number.to_string());
-    }
-}
-
-/// `early` fetched the message with `tag` before the queue moved.
-fn an_ack_from_before_a_move_settles_no_other_message(
-    cluster: &Cluster,
-    early: &mut Client,
-    tag: u64,
-) {
-    cluster.await_depth(1, "held", 9);
-    let mut late = cluster.channel(1);
-    for _ in 0..9 {
-        until("a message is fetched", || late.get(1, "held", false).unwrap().is_some());
-    }
-    early.ack(1, tag, false).unwrap();
-    // The reply shows that the queue has processed the acknowledgement.
-    assert!(early.get(1, "held", false).unwrap().is_none());
-    drop(late);
-    cluster.await_depth(1, "held", 9);
-}
-
-#[test]
-fn queues_with_damaged_and_unacked_messages_move_after_the_cluster_has_grown() {
-    const DAMAGED: &str = "this body is damaged";
+fn existing_classic_queue_survives_the_first_node_after_growth() {
     let mut cluster = start_single();
     grow(&mut cluster);
-    let mut client = cluster.channel(0);
-    client.declare_queue(1, "held", DURABLE, &table! {}).unwrap();
-    fill(&cluster, 0, "held", 10);
-    client.confirm_select(1).unwrap();
-    client.publish_to_queue(1, "classic", DAMAGED).unwrap();
-    assert_eq!(client.collect_confirms(1, 1).unwrap().acked().len(), 1);
-    drop(client);
-    let api = cluster.api(0);
-    assert_eq!(api.put("journals/j", &json!({ "node": "n0" })).status, 201);
-    let policy = json!({ "pattern": "^(classic|held)$", "definition": { "x-journal": "j" } });
-    assert_eq!(api.put("policies/%2F/paired", &policy).status, 201);
-    let mut early = cluster.channel(1);
-    assert_eq!(early.await_get(1, "held").text(), "0");
-    let tag = early.await_get_unacked(1, "held").tag;
-    cluster.node(0).stop();
-    flip(&cluster.node(0).directory.join("journal"), "seg", |bytes| {
-        memmem::find(bytes, DAMAGED.as_bytes())
-    });
-    cluster.start(0);
-    cluster.await_depth(2, "classic", 10);
-    cluster.node(0).await_log("dropping damaged messages");
-    assert_eq!(api.get("health/checks/journal-integrity").status, 503);
-    let losses = fs::read_to_string(cluster.node(0).directory.join("journal-losses")).unwrap();
-    assert!(losses.contains("unreadable messages discarded: 1;"), "{losses}");
-    an_ack_from_before_a_move_settles_no_other_message(&cluster, &mut early, tag);
-
-    assert_eq!(leveretctl(&api, &["journal", "set_backup", "j", "n1"]).code, 0);
-    await_in_sync(&cluster, 0);
+    cluster.await_copies(1, "classic");
     cluster.kill(0);
-    await_active(&cluster, 1);
+    cluster.node(0).wipe();
     await_messages(&cluster, 2);
     let mut client = cluster.channel(2);
     for number in 0..10 {

@@ -204,7 +204,7 @@ fn priorities_and_bytes_are_reported_through_other_nodes(cluster: &Cluster) {
 
 #[test]
 fn message_ages_survive_failover_and_restart() {
-    let mut cluster = ClusterBuilder::new().start();
+    let mut cluster = ClusterBuilder::new().single_copy().start();
     declare_queues(&cluster);
     let mut client = cluster.channel(1);
     let arrivals = QUEUES.map(|queue| {
@@ -242,7 +242,7 @@ fn message_ages_survive_failover_and_restart() {
 
 #[test]
 fn journal_writes_and_outages_are_reported() {
-    let mut cluster = ClusterBuilder::new().start();
+    let mut cluster = ClusterBuilder::new().single_copy().start();
     declare_queues(&cluster);
     e2e::scenarios!(
         io_of_named_journals_is_counted_on_both_nodes(&cluster),

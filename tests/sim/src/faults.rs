@@ -1,7 +1,9 @@
 //! Faults and administrative operations. Each ends by itself and leaves its nodes started.
 
+pub(crate) mod conversion;
 mod damage;
 mod exhaustion;
+mod failover;
 mod local_alarm;
 mod minority;
 mod short_outage;
@@ -74,7 +76,11 @@ faults! {
     Shortage,
     /// One node has a memory alarm, then a disk alarm and a full journal.
     LocalAlarm,
+    /// A queue is to get three copies while one disk is too small for it.
+    SmallDisk,
     Join,
+    /// A policy gives all classic queues three copies, while the next faults are injected.
+    Mirroring,
     /// A node of an earlier cluster with the same name and secret starts.
     ForeignNode,
     /// A node is cut off, which must not affect the leaders and pairs on the other nodes.
@@ -90,11 +96,19 @@ faults! {
     /// A node learns of the failover of its pair while it is still restoring its queues.
     SlowStart,
     InterruptedPromotion,
+    /// A queue with clients on every node is converted. In half of the cases its node fails meanwhile.
+    Conversion,
+    /// The leader of an auto-delete queue fails, with and without a consumer.
+    AutoDelete,
+    /// Two of four nodes fail, one after the other.
+    Demotion,
     // These destroy data on the victim.
     BitFlip,
     TruncatedFile,
     MissingFile,
     Wipe,
+    /// The home node of a converted queue is wiped as soon as the API reports two further copies.
+    EarlyWipe,
     /// The data directory is replaced with a copy from an earlier boot.
     Restore,
     /// The data directory is replaced with a copy from the last boot.
@@ -113,7 +127,14 @@ impl Fault {
 
     /// Whether the fault brings its own clients, because it must account for all disk usage.
     pub(crate) fn runs_alone(self) -> bool {
-        matches!(self, Self::DiskAlarm | Self::FullJournal | Self::Shortage | Self::LocalAlarm)
+        matches!(
+            self,
+            Self::DiskAlarm
+                | Self::FullJournal
+                | Self::Shortage
+                | Self::LocalAlarm
+                | Self::SmallDisk
+        )
     }
 
     pub(crate) fn applies_to(self, nodes: usize) -> bool {
@@ -126,7 +147,8 @@ impl Fault {
             | Self::StaleNodeFirst
             | Self::StartWithoutMajority => nodes >= 2,
             Self::Join => nodes < MAX_NODES,
-            Self::Shortage | Self::LocalAlarm => nodes == 3,
+            Self::Shortage | Self::LocalAlarm | Self::SmallDisk => nodes == 3,
+            Self::Demotion => nodes == 4,
             _ => self < Self::BystanderIsolation || nodes >= 3,
         }
     }
@@ -340,8 +362,8 @@ async fn partition(operator: &Operator, fault: Fault, node: usize) -> bool {
 }
 
 async fn operate_on_replicas(operator: &Operator, node: usize) -> bool {
-    let queues = operator.quorum_queues(node).await.unwrap_or_default();
-    let Some(queue) = queues.choose(&mut rand::rng()) else { return false };
+    let queues = operator.groups(node).await.unwrap_or_default();
+    let Some((queue, _)) = queues.choose(&mut rand::rng()) else { return false };
     let (method, action) = pick(&[
         ("POST", "replicas/add"),
         ("DELETE", "replicas/delete"),
@@ -408,6 +430,12 @@ async fn inject_global(operator: &Operator, fault: Fault) -> bool {
         Fault::DiskAlarm | Fault::FullJournal => exhaustion::run(operator).await,
         Fault::Shortage => return Box::pin(shortage::run(operator)).await,
         Fault::LocalAlarm => Box::pin(local_alarm::run(operator)).await,
+        Fault::SmallDisk => Box::pin(conversion::with_small_disk(operator)).await,
+        Fault::Mirroring => conversion::mirror_all(operator).await,
+        Fault::Conversion => Box::pin(conversion::under_load(operator)).await,
+        Fault::EarlyWipe => Box::pin(conversion::then_wipe(operator)).await,
+        Fault::AutoDelete => return Box::pin(failover::fail_auto_delete_queue(operator)).await,
+        Fault::Demotion => return Box::pin(failover::fail_two_of_four(operator)).await,
         Fault::SlowStart => return with_assertions::start_slowly(operator).await,
         Fault::SplitPair => return with_assertions::split_pair(operator).await,
         Fault::InterruptedPromotion => return with_assertions::interrupt_promotion(operator).await,

@@ -14,6 +14,8 @@
 //!                                             ├─ mqtt
 //!                                             ├─ stomp
 //!                                             ├─ work_queues
+//!                                             ├─ sole_consumer
+//!                                             ├─ twins
 //!                                             ├─ balance
 //!                                             ├─ faults
 //!                                             ├─ baseline
@@ -40,10 +42,12 @@ mod plan;
 mod polling;
 mod scenario;
 mod shovel;
+mod sole_consumer;
 mod stomp;
 mod stream;
 mod sweep;
 mod trace;
+mod twins;
 mod work_queues;
 mod workload;
 mod world;

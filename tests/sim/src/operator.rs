@@ -132,6 +132,18 @@ impl Operator {
         if spread == 0 { 0 } else { spread + millis.div_ceil(100) }
     }
 
+    /// Whether a queue of `kind` may depend on one node, which then must not be the victim.
+    pub(crate) fn has_one_copy(&self, kind: QueueKind) -> bool {
+        kind == QueueKind::Classic && (self.plan.classic_copies == 1 || self.plan.nodes < 3)
+    }
+
+    /// Sets the number of copies of the classic queue `name`.
+    pub(crate) async fn set_copies(&self, name: &str, copies: usize) {
+        let definition = json!({"ha-mode": "exactly", "ha-params": copies});
+        let policy = json!({"pattern": format!("^{name}$"), "definition": definition});
+        self.apply("PUT", &format!("policies/%2F/{name}"), policy).await;
+    }
+
     pub(crate) fn random_kind(&self) -> QueueKind {
         let paired = self.plan.pair.map_or(QueueKind::Quorum, |_| QueueKind::Paired);
         pick(&[QueueKind::Classic, QueueKind::Quorum, paired])
@@ -171,8 +183,7 @@ impl Operator {
 
     pub(crate) async fn declare_queue(&self, name: &str, kind: QueueKind, arguments: Value) {
         tracing::info!("declaring {name}: {kind:?} {arguments}");
-        let node =
-            if kind == QueueKind::Classic { self.intact_node() } else { pick(&self.nodes()) };
+        let node = if self.has_one_copy(kind) { self.intact_node() } else { pick(&self.nodes()) };
         let (path, body) = (format!("queues/%2F/{name}"), kind.declaration(arguments));
         eventually("declare a queue", async || http::request(node, "PUT", &path, &body).await)
             .await;
@@ -233,12 +244,14 @@ impl Operator {
             health_check(node, "reached-target-cluster-size").await?;
             if self.size.get() >= 3 {
                 health_check(node, "node-is-quorum-critical").await?;
+                health_check(node, "new-quorum-queue-replicas-have-finished-initial-sync").await?;
             }
         }
         let node = pick(&self.nodes());
         // The reconciler does not use the last node to reach an even size.
         let target = self.plan.group_size.min((self.size.get() - 1) | 1);
-        for queue in self.quorum_queues(node).await? {
+        for (queue, is_classic) in self.groups(node).await? {
+            let target = if is_classic { target.min(3) } else { target };
             let status = http::get(node, &format!("queues/quorum/%2F/{queue}/status")).await?;
             let members = status.as_array().context("no members")?;
             let is_working = |member: &Value| {
@@ -258,16 +271,15 @@ impl Operator {
         Ok(())
     }
 
-    /// Returns the names of the queues that have a Raft group, which includes streams.
-    pub(crate) async fn quorum_queues(&self, node: usize) -> Result<Vec<String>> {
-        let list = http::get(node, "queues?disable_stats=true&columns=name,type").await?;
-        let queues = list
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter(|queue| queue["type"] == "quorum" || queue["type"] == "stream");
-        let names = queues.filter_map(|queue| queue["name"].as_str()).filter(|name| *name != STORE);
-        let store = has_store(node).await?.then_some(STORE);
-        Ok(names.chain(store).map(str::to_owned).collect())
+    /// Returns the names of the queues that are replicated, and whether each is a classic queue.
+    pub(crate) async fn groups(&self, node: usize) -> Result<Vec<(String, bool)>> {
+        let list = http::get(node, "queues?disable_stats=true&columns=name,type,members").await?;
+        let queues = list.as_array().into_iter().flatten();
+        let groups = queues
+            .filter(|queue| queue["type"] != "classic" || queue["members"][1].is_string())
+            .filter_map(|queue| Some((queue["name"].as_str()?, queue["type"] == "classic")))
+            .filter(|(name, _)| *name != STORE);
+        let store = has_store(node).await?.then_some((STORE, false));
+        Ok(groups.chain(store).map(|(name, is_classic)| (name.to_owned(), is_classic)).collect())
     }
 }

@@ -26,6 +26,12 @@ pub(crate) struct Plan {
     pub(crate) first_fault: Fault,
     pub(crate) faults: Vec<Fault>,
     pub(crate) group_size: usize,
+    /// The copies of a durable classic queue without a policy.
+    pub(crate) classic_copies: usize,
+    /// Whether the members and the metadata vote of a node that is down are replaced.
+    pub(crate) replaces_nodes: bool,
+    /// Whether the run includes a queue with one fast consumer.
+    pub(crate) has_sole_consumer: bool,
     /// The seed of the delayed-message workload, if the run includes it.
     pub(crate) delayed_seed: Option<u64>,
     /// The seed of the shovel workload, if the run includes it.
@@ -60,7 +66,7 @@ impl Plan {
         };
         let faults: Vec<_> = Fault::ALL.iter().copied().filter(is_enabled).collect();
         let has_disk_alarm = match first_fault {
-            Fault::DiskAlarm | Fault::Shortage | Fault::LocalAlarm => true,
+            Fault::DiskAlarm | Fault::Shortage | Fault::LocalAlarm | Fault::SmallDisk => true,
             Fault::FullJournal => false,
             _ => one_in(2),
         };
@@ -68,30 +74,21 @@ impl Plan {
         let removes_member =
             |fault: &Fault| matches!(fault, Fault::ReplicaOperation | Fault::InterruptedPromotion);
         let interval = if faults.iter().any(removes_member) { "5s" } else { "1h" };
-        let group_size = pick(&[3, 3, 5]);
+        let demotes = first_fault == Fault::Demotion;
+        let group_size = if demotes { 3 } else { pick(&[3, 3, 5]) };
         // Short enough that ordinary outages start relocations, and end in the middle of some.
-        let has_spare = nodes > group_size;
-        let replace_after = if has_spare { pick(&["none", "1s", "1s", "3s"]) } else { "none" };
-        let forbids_nacks =
-            matches!(first_fault, Fault::ShortOutage | Fault::Shortage | Fault::LocalAlarm);
-        let publish_timeouts: &[u64] = if forbids_nacks { &[30] } else { &[3, 30] };
+        let replaces_nodes = nodes > group_size && (demotes || !one_in(4));
+        let replace_after = if replaces_nodes { pick(&["1s", "1s", "3s"]) } else { "none" };
+        let classic_copies = if first_fault == Fault::LocalAlarm { 1 } else { pick(&[1, 3, 3]) };
         let reconciliation = "quorum_queue.continuous_membership_reconciliation";
-        let settings = vec![
-            format!("node.shards={}", pick(&[1, 2])),
-            format!("quorum_queue.hibernate_after={}", pick(&["none", "1s", "10s"])),
-            format!("quorum_queue.consumer_disconnected_timeout={}s", pick(&[2, 10])),
-            format!("quorum_queue.publish_timeout={}s", pick(publish_timeouts)),
-            // The small window paces the fan-out of the larger messages.
-            format!("limits.publish_window={}", pick(&["64KiB", "4MiB"])),
-            format!("journal.allow_failback={}", one_in(3)),
-            format!("journal.scrub_interval={}", pick(&["3s", "24h"])),
-            format!("{reconciliation}.enabled=true"),
+        let mut settings = independent_settings(first_fault);
+        settings.extend([
+            format!("classic_queue.group_size={classic_copies}"),
             format!("{reconciliation}.interval={interval}"),
-            format!("{reconciliation}.auto_remove=true"),
             format!("{reconciliation}.replace_after={replace_after}"),
             format!("{reconciliation}.trigger_interval=500ms"),
             format!("{reconciliation}.target_group_size={group_size}"),
-        ];
+        ]);
         let pair = (0..nodes).sample(&mut rand::rng(), 2).try_into().ok();
         // Separate generators leave the runs without these workloads unaffected.
         let mut delayed_rng = SimRng(!seed);
@@ -112,6 +109,9 @@ impl Plan {
             first_fault,
             faults,
             group_size,
+            classic_copies,
+            replaces_nodes,
+            has_sole_consumer: one_in(3),
             delayed_seed: delayed_rng.one_in(3).then(|| delayed_rng.next_u64()),
             shovel_seed: shovel_rng.one_in(3).then(|| shovel_rng.next_u64()),
             deduplication_seed: key_rng.one_in(3).then(|| key_rng.next_u64()),
@@ -208,4 +208,20 @@ impl Plan {
         config.memory.resident_messages = pick(&[1, 8, 1024]);
         config
     }
+}
+
+fn independent_settings(first_fault: Fault) -> Vec<String> {
+    let forbids_nacks =
+        matches!(first_fault, Fault::ShortOutage | Fault::Shortage | Fault::LocalAlarm);
+    let publish_timeouts: &[u64] = if forbids_nacks { &[30] } else { &[3, 30] };
+    vec![
+        format!("node.shards={}", pick(&[1, 2])),
+        format!("quorum_queue.hibernate_after={}", pick(&["none", "1s", "10s"])),
+        format!("quorum_queue.consumer_disconnected_timeout={}s", pick(&[2, 10])),
+        format!("quorum_queue.publish_timeout={}s", pick(publish_timeouts)),
+        // The small window paces the fan-out of the larger messages.
+        format!("limits.publish_window={}", pick(&["64KiB", "4MiB"])),
+        format!("journal.allow_failback={}", one_in(3)),
+        format!("journal.scrub_interval={}", pick(&["3s", "24h"])),
+    ]
 }

@@ -4,7 +4,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use futures_util::future::{join_all, join5};
+use futures_util::future::{join, join_all, join5};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
@@ -21,12 +21,13 @@ use crate::mqtt::MqttFlow;
 use crate::operator::{JOURNAL, Operator, QueueKind, eventually, health_check, node_name};
 use crate::plan::Plan;
 use crate::shovel::ShovelFlow;
+use crate::sole_consumer::SoleConsumerFlow;
 use crate::stomp::StompFlow;
 use crate::stream::StreamFlow;
 use crate::work_queues::WorkQueueFlow;
 use crate::workload::{self, Flow, repeat};
 use crate::world::{self, MAX_NODES, host};
-use crate::{balance, baseline};
+use crate::{balance, baseline, twins};
 
 pub(crate) async fn run(plan: Plan) {
     tracing::info!("{plan:?}");
@@ -67,6 +68,7 @@ async fn run_workloads(operator: &Operator) {
     let work_queues = Box::pin(WorkQueueFlow::declare(operator)).await;
     let auto_ack = Box::pin(AutoAckFlow::declare(operator)).await;
     let defaults = Box::pin(DefaultsFlow::declare(operator)).await;
+    let sole_consumer = Box::pin(SoleConsumerFlow::declare(operator)).await;
 
     check_new_queues(operator).await;
     operator.wait_until_healthy().await;
@@ -74,6 +76,12 @@ async fn run_workloads(operator: &Operator) {
     check.await.expect("a new queue does not respond").expect("a client failed without a fault");
     if let Some(mqtt) = &mqtt {
         Box::pin(mqtt.check_without_faults()).await;
+    }
+    if let Some(sole_consumer) = &sole_consumer {
+        Box::pin(sole_consumer.check_without_faults()).await;
+    }
+    if operator.size.get() >= 3 && one_in(4) {
+        Box::pin(twins::compare(operator)).await;
     }
 
     let (has_churn, has_revocations) = (Cell::new(one_in(2)), Cell::new(one_in(3)));
@@ -83,7 +91,10 @@ async fn run_workloads(operator: &Operator) {
         repeat(operator, &has_revocations, async |node| {
             workload::revoke_access(operator, node, "restricted").await
         }),
-        join_all(delayed.iter().map(DelayedFlow::run)),
+        join(
+            join_all(delayed.iter().map(DelayedFlow::run)),
+            join_all(sole_consumer.iter().map(SoleConsumerFlow::run)),
+        ),
         join5(
             definitions.run(),
             join_all(shovel.iter().map(ShovelFlow::run)),
@@ -128,6 +139,9 @@ async fn run_workloads(operator: &Operator) {
         if let Some(defaults) = &defaults {
             defaults.is_publishing.set(false);
         }
+        if let Some(sole_consumer) = &sole_consumer {
+            sole_consumer.is_publishing.set(false);
+        }
         if let Some(stream) = &stream {
             stream.is_publishing.set(false);
             // Before the redundancy check, whose node failure would reconnect a stuck reader.
@@ -159,6 +173,9 @@ async fn run_workloads(operator: &Operator) {
         }
         if let Some(defaults) = &defaults {
             Box::pin(defaults.check_outcome()).await;
+        }
+        if let Some(sole_consumer) = &sole_consumer {
+            Box::pin(sole_consumer.check_outcome()).await;
         }
     };
     tokio::select! {
@@ -252,7 +269,9 @@ async fn check_redundancy(operator: &Operator, flows: &[Flow]) {
     host(stopped).cut_power().await;
     sleep(Duration::from_secs(4)).await;
     for flow in flows {
-        if stopped != operator.intact_node() || !flow.bound.contains(&QueueKind::Classic) {
+        if stopped != operator.intact_node()
+            || !flow.bound.iter().any(|it| operator.has_one_copy(*it))
+        {
             eventually("publish with one node down", async || flow.publish(node, 1).await).await;
         }
     }

@@ -191,7 +191,7 @@ impl WorkQueue<'_> {
     /// Increases whenever the queue may forget its rate, as a classic queue does at a restart.
     fn starts(&self) -> u64 {
         let home = world::host(self.operator.intact_node());
-        if self.kind == QueueKind::Classic { home.starts.get() } else { 0 }
+        if self.operator.has_one_copy(self.kind) { home.starts.get() } else { 0 }
     }
 
     fn update(&self, id: MessageId, change: impl FnOnce(&mut Message)) {

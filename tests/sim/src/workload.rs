@@ -279,7 +279,7 @@ pub(crate) async fn churn(operator: &Operator, node: usize) -> Result<()> {
     sleep_up_to(3000).await;
     let kind = operator.random_kind();
     // An unreplicated queue on the victim would be lost.
-    let node = if kind == QueueKind::Classic { operator.intact_node() } else { node };
+    let node = if operator.has_one_copy(kind) { operator.intact_node() } else { node };
     let name = format!("churn.{kind:?}");
     let path = format!("queues/%2F/{name}");
     http::request(node, "PUT", &path, &kind.declaration(json!({}))).await?;

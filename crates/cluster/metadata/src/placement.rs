@@ -88,17 +88,22 @@ pub fn place(
         }
     };
     let locator = locator(state, kind, vhost, name, &arguments, defaults);
-    let first = Some(declaring_node).filter(|_| locator == Locator::ClientLocal);
+    let home = || choose_home(state, declaring_node, declare, locator, &condition);
+    let first = match (kind, locator) {
+        (_, Locator::ClientLocal) => Some(declaring_node),
+        (QueueKind::Classic, Locator::Balanced) => Some(home()),
+        (QueueKind::Quorum | QueueKind::Stream, Locator::Balanced) => None,
+    };
     let (home, members) = match size {
         Some(_) if state.storing_node_count() == 0 => (declaring_node, vec![declaring_node]),
         Some(size) => (declaring_node, choose_members(state, first, declare, size, &condition)),
-        None => (choose_home(state, declaring_node, declare, locator, &condition), Vec::new()),
+        None => (home(), Vec::new()),
     };
     declare.offline_members = late_members(&members, |node| condition(node) != Condition::Down);
     (declare.home, declare.members) = (home, members);
 }
 
-/// Returns the home node of a new queue with one copy.
+/// Returns the home node of a new classic queue.
 ///
 /// A non-exclusive queue that has the `balanced` locator, or is declared on a witness, a drained node
 /// or a failing disk, goes to the healthy node with the fewest such queues, or to one chosen by hash
@@ -119,7 +124,7 @@ fn choose_home(
         return declaring_node;
     }
     let load = |node: NodeId| {
-        let classic = state.all_queues().filter(|queue| !queue.has_raft_group());
+        let classic = state.all_queues().filter(|queue| queue.kind == QueueKind::Classic);
         (state.queues_by_id.len() <= MAX_COUNTED_QUEUES)
             .then(|| classic.filter(|queue| queue.home == node).count())
     };

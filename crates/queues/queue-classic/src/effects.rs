@@ -81,6 +81,8 @@ impl ClassicQueue {
                 Effect::TimedOut { consumer, returned } => {
                     self.on_consumer_timeout(cx, consumer, returned);
                 }
+                // Only the consumers of a Raft group run ahead.
+                Effect::Recall { .. } => {}
                 Effect::Expired => cx.ask_reaper(self.spec.id, ReaperRequest::Expired),
                 Effect::LastConsumerGone => self.on_last_consumer_gone(cx),
             }

@@ -289,6 +289,8 @@ impl ClassicQueues {
             // Only for streams, delay queues and deduplicating quorum queues.
             QueueCommand::Progress(_) | QueueCommand::Offsets(_) => {}
             QueueCommand::CancelDelayed { .. } | QueueCommand::ForgetKeys { .. } => {}
+            // Only for Raft groups.
+            QueueCommand::RunAhead { .. } | QueueCommand::TakeBack { .. } => {}
             // Only the leader of a Raft group issues these.
             QueueCommand::Configure(_) | QueueCommand::Tick | QueueCommand::Version(_) => {}
             QueueCommand::NodeRestarted { .. } | QueueCommand::NodeLost { .. } => {}

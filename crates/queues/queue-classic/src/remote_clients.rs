@@ -352,6 +352,7 @@ impl ClassicQueues {
             C::Offsets(_) | C::CancelDelayed { .. } | C::Configure(_) | C::Tick => ReplyTo::None,
             C::Forwarded(_) | C::Version(_) | C::Invalid { .. } => ReplyTo::None,
             C::NodeRestarted { .. } | C::NodeLost { .. } => ReplyTo::None,
+            C::RunAhead { .. } | C::TakeBack { .. } => ReplyTo::None,
         };
         self.on_request(cx, queue, command, reply_to);
     }

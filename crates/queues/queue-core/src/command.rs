@@ -54,6 +54,13 @@ pub enum Command {
         /// Identifies the request.
         last: Seq,
     },
+    /// Delivers up to `count` messages beyond the prefetch of a consumer, which its node holds back,
+    /// until `Effect::Recall` or [`Command::TakeBack`].
+    RunAhead { consumer: ConsumerId, count: u16 },
+    /// Ends [`Command::RunAhead`]. The deliveries outside the inclusive ranges `seen` have not reached
+    /// the consumer, and become ready again unchanged, or are repeated if its prefetch has room for
+    /// them. Replies [`Reply::Count`] with their number.
+    TakeBack { consumer: ConsumerId, seen: Vec<(Seq, Seq)> },
     /// `basic.get`. Replies [`Reply::GetOk`], [`Reply::Empty`] or [`Reply::SingleActiveConsumer`].
     /// Unless `no_ack` is set, the message must be settled with `consumer: None`.
     Get {

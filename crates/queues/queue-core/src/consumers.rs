@@ -89,6 +89,14 @@ impl Consumer {
         }
     }
 
+    /// Whether only the prefetch keeps `message` from being delivered.
+    pub(crate) fn takes_ahead(&self, message: &Message) -> bool {
+        self.is_unblocked()
+            && !self.is_below_prefetch()
+            && self.credit.waiting().is_empty()
+            && self.has_credit_for(message)
+    }
+
     /// Number of messages that are unsettled or waiting for credit.
     pub(crate) fn assigned_count(&self) -> usize {
         self.unsettled.len() + self.credit.waiting().len()
@@ -379,6 +387,18 @@ impl Consumers {
         } else if ring.len() > 1 {
             ring.rotate_left(1);
         }
+    }
+
+    /// Like [`Self::on_served`], for a consumer that is beyond its prefetch, and so out of the rotation.
+    pub(crate) fn on_served_ahead(&mut self) {
+        self.no_full_window = false;
+    }
+
+    /// Whether every message goes to this consumer, as its prefetch allows.
+    pub(crate) fn is_only_receiver(&self, slot: ConsumerSlot) -> bool {
+        let is_alone =
+            if self.single_active.is_some() { self.is_active(slot) } else { self.live_count == 1 };
+        is_alone && self.is_eligible(slot) && !self.at(slot).needs_grants()
     }
 
     /// Adds a consumer to the rotation or removes it, according to its current state.

@@ -51,6 +51,8 @@ pub enum Effect {
         /// Total size of the covered messages.
         bytes: u64,
     },
+    /// The consumer may not run ahead: its node must answer with `Command::TakeBack`.
+    Recall { consumer: ConsumerId },
     /// Returns granted slots that could not be used.
     GrantUnused { consumer: ConsumerId, count: u32 },
     /// The consumer was cancelled because the queue was deleted.

@@ -66,6 +66,7 @@
 //! `drop_excess`, [`Queue::ready_count`], [`paging`], [`Settings`] and the crates that use [`Overflow`].
 
 mod acquire;
+mod ahead;
 mod blame;
 pub mod browse;
 mod flow;
@@ -125,6 +126,7 @@ pub struct Queue {
     delayed: DelayedMessages,
     dead_letters: PendingDeadLetters,
     consumers: Consumers,
+    ahead: Option<Box<ahead::Ahead>>,
     /// Unsettled messages fetched by `basic.get`.
     unsettled_gets: Unsettled,
     /// Messages held by [`Command::Acquire`].
@@ -175,6 +177,7 @@ impl Queue {
             dead_letters: PendingDeadLetters::default(),
             settings,
             consumers,
+            ahead: None,
             unsettled_gets: Unsettled::default(),
             acquired: Unsettled::default(),
             unsettled_count: 0,
@@ -233,14 +236,17 @@ impl Queue {
     /// late.
     #[inline]
     pub fn apply(&mut self, now: Timestamp, command: Command, effects: &mut Vec<Effect>) -> Reply {
-        if !self.is_limited() {
-            return self.execute(now, command, effects);
+        let is_limited = self.is_limited();
+        if is_limited {
+            self.advance_limits(now);
         }
-        self.advance_limits(now);
         let reply = self.execute(now, command, effects);
         // Almost any command can lift a limit. `place_limited` also relies on this call.
-        if !self.dispatch_deferred {
+        if is_limited && !self.dispatch_deferred {
             self.catch_up(now, effects);
+        }
+        if self.ahead.is_some() && !self.dispatch_deferred {
+            self.run_ahead(now, effects);
         }
         reply
     }
@@ -275,6 +281,10 @@ impl Queue {
             }
             Command::RequireGrants { consumer } => self.require_grants(now, consumer, effects),
             Command::Grant { consumer, count } => self.grant(now, consumer, count, effects),
+            Command::RunAhead { consumer, count } => self.begin_ahead(consumer, count, effects),
+            Command::TakeBack { consumer, seen } => {
+                return self.take_back(now, consumer, &seen, effects);
+            }
             Command::Get { no_ack } => return self.get(now, no_ack, effects),
             Command::Acquire { seq } => return self.acquire(now, seq, effects),
             Command::RemoveAcquired { seq } => self.remove_acquired(now, seq, effects),
@@ -715,6 +725,7 @@ impl Queue {
             return Reply::SingleActiveConsumer;
         }
         self.mark_used(now);
+        self.recall(effects);
         let Some(message) = self.take_next(now, effects) else { return Reply::Empty };
         let (seq, redelivered) = (message.seq, message.delivered);
         self.highest_delivered = self.highest_delivered.max(Some(seq));

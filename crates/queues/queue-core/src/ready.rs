@@ -88,6 +88,11 @@ impl ReadyMessages {
         self.suspects > 0
     }
 
+    /// Whether a quorum queue has requeued messages, which precede all others.
+    pub(crate) fn has_requeued(&self) -> bool {
+        !self.requeued.is_empty()
+    }
+
     /// Appends a message, which must be newer than every message ever pushed to its level.
     pub(crate) fn push(&mut self, message: Message) {
         self.track(&message);

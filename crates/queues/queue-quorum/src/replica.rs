@@ -185,7 +185,9 @@ impl Replica {
     }
 
     pub(crate) fn counters(&self) -> Counters {
-        self.machine.stats().merge(&self.counters)
+        let counters = self.machine.stats().merge(&self.counters);
+        // Deliveries that were taken back count when they are repeated, and a counter must not fall.
+        Counters { delivered: counters.delivered.max(self.reported.delivered), ..counters }
     }
 
     /// The statistics that the replica knows.

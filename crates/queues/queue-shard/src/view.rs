@@ -102,13 +102,18 @@ impl QueueView {
     pub fn from_state_machine(id: QueueId, queue: &Queue, consumers: Vec<ConsumerView>) -> Self {
         debug_assert!(queue.balance().adds_up_to(queue.present_count()), "{:?}", queue.balance());
         let arrived_at = queue.oldest_ready().and_then(|seq| queue.arrived_at(seq));
+        let (ahead, ahead_bytes) = (queue.ahead_count(), queue.ahead_bytes());
+        let unsettled_of = |id| {
+            let ahead = queue.ahead().filter(|(consumer, _)| *consumer == id);
+            queue.unsettled_count_for(id) as u64 - ahead.map_or(0, |(_, count)| count)
+        };
         let ids = consumers.iter().map(|consumer| consumer.id);
         Self {
             id,
-            ready: queue.ready_count(),
-            unsettled: queue.unsettled_count(),
-            ready_bytes: queue.ready_bytes(),
-            unsettled_bytes: queue.unsettled_bytes(),
+            ready: queue.ready_count() + ahead,
+            unsettled: queue.unsettled_count() - ahead,
+            ready_bytes: queue.ready_bytes() + ahead_bytes,
+            unsettled_bytes: queue.unsettled_bytes() - ahead_bytes,
             delayed: queue.delayed_count(),
             delayed_bytes: queue.delayed_bytes(),
             dead_letters: queue.dead_letter_count(),
@@ -122,10 +127,7 @@ impl QueueView {
             recent_without_key: queue.recent_without_key(),
             oldest_ready_at: arrived_at.map(|at| at.0),
             oldest_unsettled_at: queue.unsettled_since().map(|at| at.0),
-            unsettled_by_consumer: ids
-                .clone()
-                .map(|id| queue.unsettled_count_for(id) as u64)
-                .collect(),
+            unsettled_by_consumer: ids.clone().map(unsettled_of).collect(),
             redelivery_loop: queue.redelivery_loop().map(|(seq, count)| (seq.0, count)),
             timed_out: ids.filter(|id| queue.overdue_count(*id) > 0).collect(),
             consumers,

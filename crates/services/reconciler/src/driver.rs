@@ -55,6 +55,8 @@ pub struct Reconciler {
     nodes: Mutex<NodeCache>,
     /// The last result of [`Self::fetch_headroom`], and when it arrived.
     headroom: Mutex<Option<(BTreeMap<NodeId, u64>, Instant)>>,
+    /// The nodes to which running steps copy each queue, and its bytes. Their headroom lacks those yet.
+    transfers: Mutex<BTreeMap<QueueId, (Vec<NodeId>, u64)>>,
     /// The error of each queue whose last step failed.
     failures: Mutex<BTreeMap<QueueId, String>>,
     last_inputs: Mutex<ReconcileInputs>,
@@ -90,6 +92,7 @@ impl Reconciler {
             backlog: Mutex::default(),
             nodes: Mutex::default(),
             headroom: Mutex::default(),
+            transfers: Mutex::default(),
             failures: Mutex::default(),
             last_inputs: Mutex::default(),
         }
@@ -163,7 +166,8 @@ impl Reconciler {
     async fn check(&self, queue: QueueId) -> Option<Plan> {
         let (mut desired, mut observed) = self.observe(queue)?;
         if plan(&desired, &observed).needs_space() {
-            let headroom = self.fetch_headroom(queue).await;
+            let mut headroom = self.fetch_headroom(queue).await;
+            self.transfers.lock().values().for_each(|transfer| deduct(&mut headroom, transfer));
             (desired, observed) = self.observe(queue)?;
             observed.disk_headroom = headroom;
         }
@@ -278,6 +282,10 @@ impl Reconciler {
         // The nested task ensures that a panic does not leak the queue's concurrency slot.
         let result =
             runtime::task::spawn(async move { this.perform(queue, &task_step).await }).await;
+        let transfer = self.transfers.lock().remove(&queue);
+        if let (Some(transfer), Some((cached, _))) = (transfer, &mut *self.headroom.lock()) {
+            deduct(cached, &transfer);
+        }
         let (vhost, name) = self.metadata.state().queue_label(queue);
         let Step { action, reason } = step;
         let outcome = match result
@@ -371,6 +379,10 @@ impl ReconcileLoop for Arc<Reconciler> {
                     for node in step.action.target_nodes() {
                         self.nodes.lock().add_expected_member(node);
                     }
+                    let bytes = self.observe(queue).map_or(0, |(_, it)| it.transfer_bytes);
+                    self.transfers
+                        .lock()
+                        .insert(queue, (step.action.target_nodes().collect(), bytes));
                     steps.spawn(Arc::clone(self).run_step(queue, step));
                 }
             }
@@ -401,6 +413,12 @@ impl ReconcileInputs {
         self.nodes.iter().map(Arc::as_ptr).eq(other.nodes.iter().map(Arc::as_ptr))
             && self.policy_changes == other.policy_changes
             && self.policies == other.policies
+    }
+}
+
+fn deduct(headroom: &mut BTreeMap<NodeId, u64>, (nodes, bytes): &(Vec<NodeId>, u64)) {
+    for (_, left) in headroom.iter_mut().filter(|(node, _)| nodes.contains(node)) {
+        *left = left.saturating_sub(*bytes);
     }
 }
 

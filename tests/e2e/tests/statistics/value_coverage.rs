@@ -196,6 +196,7 @@ fn covered_elsewhere() -> Vec<String> {
 fn every_reported_value_changes_or_is_a_documented_constant() {
     let reconciliation = |key| format!("quorum_queue.continuous_membership_reconciliation.{key}");
     let mut cluster = ClusterBuilder::new()
+        .single_copy()
         .set("quorum_queue.hibernate_after", "500ms")
         .set_on(1, &reconciliation("enabled"), "false")
         .set_on(2, &reconciliation("enabled"), "false")

@@ -131,7 +131,11 @@ impl Client {
 
     /// Fetches a message with automatic acknowledgement. Returns `None` if the queue is empty.
     pub(crate) async fn take(&mut self, name: &str) -> Result<Option<Delivery>> {
-        self.send(method!(Basic, basic::Get, queue: name.into(), no_ack: true)).await?;
+        self.get(name, true).await
+    }
+
+    pub(crate) async fn get(&mut self, name: &str, no_ack: bool) -> Result<Option<Delivery>> {
+        self.send(method!(Basic, basic::Get, queue: name.into(), no_ack: no_ack)).await?;
         let AMQPClass::Basic(basic::AMQPMethod::GetOk(ok)) = self.receive().await? else {
             return Ok(None);
         };

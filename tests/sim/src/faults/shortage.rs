@@ -179,8 +179,8 @@ impl<'a> Round<'a> {
 
     async fn fail_node(&self) {
         let operator = self.operator;
-        let is_classic = self.store == Store::Queue(QueueKind::Classic);
-        let node = if is_classic { operator.intact_node() } else { pick(&operator.nodes()) };
+        let has_one_copy = matches!(self.store, Store::Queue(kind) if operator.has_one_copy(kind));
+        let node = if has_one_copy { operator.intact_node() } else { pick(&operator.nodes()) };
         Box::pin(inject_local(operator, pick(&FAULTS), node)).await;
     }
 

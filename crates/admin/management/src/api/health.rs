@@ -330,14 +330,20 @@ async fn critical_journals(
         .collect()
 }
 
-/// Fails if any local quorum queue member is still a learner.
+/// Fails if a local queue member is still a learner, or a local classic queue awaits its conversion.
 #[utoipa::path(get, path = "/health/checks/new-quorum-queue-replicas-have-finished-initial-sync",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
 async fn check_initial_sync(cx: RequestContext) -> ApiResponse {
     let members = cx.node.raft_members().into_iter();
     let learners = members.filter(|member| member.role == RaftRole::Learner);
+    let local_id = cx.node.node_names().find(&cx.node.stats().name);
+    let unconverted = cx.state.all_queues().filter(|queue| {
+        Some(queue.home) == local_id
+            && cx.state.needs_conversion(queue, cx.node.target_size(&cx.state, queue))
+    });
     let queues: Vec<_> = learners
         .filter_map(|member| cx.state.queue_by_id(member.queue))
+        .chain(unconverted)
         .map(|queue| AffectedQueue::new(queue))
         .collect();
     if queues.is_empty() {

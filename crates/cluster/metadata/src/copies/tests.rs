@@ -2,7 +2,7 @@ use model::id::NodeId;
 use serde_json::json;
 
 use super::*;
-use crate::command::Command;
+use crate::command::{Command, ConversionChange, MemberRef};
 use crate::fixture::{StateExt, exclusive, put_node, queue, state};
 use crate::objects::policy::ApplyTo;
 use crate::objects::queue::Location;
@@ -133,4 +133,62 @@ fn finalising_leaves_the_leaders_of_older_groups_where_they_are() {
     state.apply(Command::RaiseVersion(V2)).unwrap();
     let home = |queue: &Queue| state.queue_by_id(queue.id).unwrap().home;
     assert_eq!((home(&quorum), home(&classic)), (NodeId(0), NodeId(2)));
+}
+
+fn begin_conversion(state: &mut State, queue: &Queue) -> Command {
+    let begin = Command::Convert(ConversionChange::Begin { queue: queue.id, node: 2 });
+    let keyspace = state.apply(begin).unwrap().queue.unwrap().conversion.unwrap().0;
+    Command::Convert(ConversionChange::Complete(MemberRef { queue: queue.id, node: 2, keyspace }))
+}
+
+#[test]
+fn conversion_makes_a_group_of_one_member_in_a_new_keyspace() {
+    let mut state = cluster(3, V2);
+    let single = declare(&mut state, queue("q"), 1);
+    assert!(state.needs_conversion(&single, 3) && !state.needs_conversion(&single, 1));
+    let complete = begin_conversion(&mut state, &single);
+    assert!(!state.queue_by_id(single.id).unwrap().has_raft_group());
+    state.apply(complete.clone()).unwrap();
+    let group = state.queue_by_id(single.id).unwrap();
+    assert_eq!(
+        (group.location(), group.members.len(), group.conversion),
+        (Location::RaftGroup, 1, None)
+    );
+    assert_ne!(group.keyspace(NodeId(2)), single.keyspace(NodeId(2)));
+    assert!(state.apply(complete).is_err());
+}
+
+#[test]
+fn delayed_completion_is_refused_once_the_old_queue_serves_again() {
+    for has_restarted in [false, true] {
+        let mut state = cluster(3, V2);
+        let single = declare(&mut state, queue("q"), 1);
+        let complete = begin_conversion(&mut state, &single);
+        let Command::PutNode(mut put) = put_node(2, "n2", 2) else { unreachable!() };
+        put.max_version = Some(V2);
+        let abandon = Command::Convert(ConversionChange::Abandon { queue: single.id });
+        state.apply(if has_restarted { Command::PutNode(put) } else { abandon }).unwrap();
+        assert!(state.apply(complete.clone()).is_err());
+        begin_conversion(&mut state, &single);
+        assert!(state.apply(complete).is_err(), "it names the keyspace of the first attempt");
+    }
+}
+
+#[test]
+fn nothing_is_converted_before_the_upgrade_is_finalised() {
+    let mut state = cluster(3, 1);
+    let single = declare(&mut state, queue("q"), 3);
+    assert!(!state.needs_conversion(&single, 3));
+    let begin = Command::Convert(ConversionChange::Begin { queue: single.id, node: 2 });
+    assert_eq!(begin.encode()[0], V2, "the first byte is the version that a command needs");
+}
+
+#[test]
+fn balanced_locator_spreads_the_leaders_of_replicated_queues() {
+    let mut state = cluster(3, V2);
+    let balanced = json!({"queue-leader-locator": "balanced"});
+    state.apply(Command::PutPolicy(policy(&balanced))).unwrap();
+    let mut homes = ["a", "b", "c"].map(|name| declare(&mut state, queue(name), 3).home.0);
+    homes.sort_unstable();
+    assert_eq!(homes, [1, 2, 3]);
 }

@@ -39,6 +39,7 @@ impl Queue {
 
     pub(super) fn purge(&mut self, effects: &mut Vec<Effect>) -> Reply {
         let count = self.ready.len() + self.delayed.len();
+        self.purge_ahead(effects);
         self.on_cleared(Exit::Purged, count, &[Stage::Ready, Stage::Delayed]);
         self.evicted += count;
         if !self.dead_letters.is_empty() {

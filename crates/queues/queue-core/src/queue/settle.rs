@@ -228,7 +228,13 @@ impl Queue {
 
     /// Updates a consumer after a settlement, which may have unblocked it or left it without
     /// messages.
-    fn on_consumer_settled(&mut self, now: Timestamp, slot: ConsumerSlot, first: Seq, last: Seq) {
+    pub(super) fn on_consumer_settled(
+        &mut self,
+        now: Timestamp,
+        slot: ConsumerSlot,
+        first: Seq,
+        last: Seq,
+    ) {
         let consumer = self.consumers.at_mut(slot);
         if consumer.unsettled.is_empty() {
             consumer.unsettled_since = NEVER;

@@ -3,7 +3,7 @@
 //! ```text
 //!  header · arrival times · ready messages · delayed messages · consumers
 //!  unsettled `basic.get` messages · pending dead letters · acquired messages
-//!  [state of the limits · groups · balance]
+//!  [state of the limits · groups · balance · [consumer that runs ahead]]
 //! ```
 //!
 //! The last part is omitted while it has its default, as in every snapshot of version 0.3.0. The
@@ -85,8 +85,15 @@ impl Queue {
         self.dead_letters.encode(out);
         self.acquired.encode(out);
         let has_counted = self.balance != Balance::starting_with(self.present_count());
-        if has_counted || self.limits != Limits::default() || self.has_groups() {
+        if has_counted
+            || self.limits != Limits::default()
+            || self.has_groups()
+            || self.ahead.is_some()
+        {
             varint::put_derived(out, &(self.limits, self.ready.groups(), Some(self.balance)));
+        }
+        if let Some(ahead) = &self.ahead {
+            varint::put_derived(out, ahead);
         }
     }
 
@@ -114,6 +121,7 @@ impl Queue {
         } else {
             reader.take_derived()?
         };
+        let ahead = if reader.is_empty() { None } else { Some(reader.take_derived()?) };
         reader.finish()?;
         match groups {
             Some(groups) => ready.restore_groups(groups),
@@ -132,6 +140,7 @@ impl Queue {
             delayed,
             dead_letters,
             consumers,
+            ahead,
             unsettled_gets,
             acquired,
             unsettled_count,

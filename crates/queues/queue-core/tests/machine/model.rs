@@ -493,6 +493,9 @@ impl Model {
                 self.enqueue(incoming)
             }
             Command::EnqueueIfRoom(_) => unreachable!("no scenario moves a message in"),
+            Command::RunAhead { .. } | Command::TakeBack { .. } => {
+                unreachable!("`ahead` covers them")
+            }
             Command::Consume(subscription) => self.consume(subscription),
             Command::Cancel { consumer } if self.find(consumer).is_none() => Reply::Done,
             Command::Cancel { consumer } => self.cancel(|id| id == consumer),

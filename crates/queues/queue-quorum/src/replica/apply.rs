@@ -121,7 +121,7 @@ impl Replica {
                 Output::GetDelivery(get) => self.send(cx, spec, Outgoing::GetDelivery(get)),
                 Output::Attaching { sender, number } => {
                     self.cancel_forbidden_consumers(cx, spec, sender);
-                    self.send(cx, spec, Outgoing::Attaching(sender, number));
+                    self.send(cx, spec, Outgoing::Marker(sender, QueueEvent::Attaching { number }));
                 }
                 Output::Resend { consumer, seq, redelivered, delivery_count } => {
                     let resent = true;
@@ -141,7 +141,14 @@ impl Replica {
                             QueueEvent::Cancelled { consumer, reason },
                         );
                     }
-                    self.send(cx, spec, Outgoing::Attached(sender, number));
+                    self.send(cx, spec, Outgoing::Marker(sender, QueueEvent::Attached { number }));
+                }
+                Output::TakenBack { sender, consumer } => {
+                    self.send(
+                        cx,
+                        spec,
+                        Outgoing::Marker(sender, QueueEvent::TakenBack { consumer }),
+                    );
                 }
                 Output::Started { consumer, offset } => {
                     self.notify_consumer(
@@ -190,6 +197,9 @@ impl Replica {
             Effect::CreditRequest { consumer, last, bytes } => {
                 let event = QueueEvent::CreditRequest { consumer, last, bytes };
                 self.notify_consumer(queue, consumer, event);
+            }
+            Effect::Recall { consumer } => {
+                self.notify_consumer(queue, consumer, QueueEvent::Recall { consumer });
             }
             Effect::GrantUnused { consumer, count } => {
                 self.notify_consumer(queue, consumer, QueueEvent::GrantUnused { consumer, count });

@@ -25,7 +25,8 @@ pub(super) struct Deferral {
     /// A pending command is neither a report nor an acknowledgement.
     is_urgent: bool,
     bytes: usize,
-    has_acks: bool,
+    /// The acknowledged messages.
+    acks: u64,
     /// The consumers with a pending report of sent deliveries.
     reporters: BTreeSet<ConsumerId>,
     /// Set when the batches are first deferred.
@@ -52,7 +53,11 @@ impl Deferral {
                     QueueCommand::Settle {
                         ranges,
                         outcome: Settlement::Client(Outcome::Accept) | Settlement::AutoAck,
-                    } if ranges.iter().all(is_subscribed) => self.has_acks = true,
+                    } if ranges.iter().all(is_subscribed) => {
+                        let lengths = ranges.iter().map(|it| it.last.0.saturating_sub(it.first.0));
+                        self.acks = lengths
+                            .fold(self.acks, |sum, it| sum.saturating_add(it).saturating_add(1));
+                    }
                     _ => return self.is_urgent = true,
                 }
             }
@@ -75,7 +80,8 @@ impl Deferral {
             && (queue.ready_count() > 0 || has_uncommitted);
         self.is_urgent = self.is_urgent
             || now >= *self.deadline.get_or_insert(now + delay)
-            || (self.has_acks && needs_acks)
+            // A consumer that runs ahead needs more messages once it has used half of them.
+            || (self.acks > queue.ahead_count() / 2 && needs_acks)
             || self.reporters.iter().any(|consumer| queue.is_waiting_for_socket(*consumer));
         !self.is_urgent
     }

@@ -23,10 +23,16 @@ use crate::state_machine::QueueStateMachine;
 /// An event that waits for its body to be read, or for an earlier event.
 #[derive(Debug)]
 pub(super) enum Outgoing {
-    Deliver { consumer: ConsumerId, seq: Seq, redelivered: bool, delivery_count: u32, resent: bool },
+    Deliver {
+        consumer: ConsumerId,
+        seq: Seq,
+        redelivered: bool,
+        delivery_count: u32,
+        resent: bool,
+    },
     GetDelivery(GetDelivery),
-    Attaching(NodeBoot, u64),
-    Attached(NodeBoot, u64),
+    /// An event without a message, which tells a node about the deliveries before or after it.
+    Marker(NodeBoot, QueueEvent),
 }
 
 impl Outgoing {
@@ -34,7 +40,7 @@ impl Outgoing {
         match self {
             Self::Deliver { seq, .. } => Some(*seq),
             Self::GetDelivery(get) => Some(get.seq),
-            Self::Attaching(..) | Self::Attached(..) => None,
+            Self::Marker(..) => None,
         }
     }
 }
@@ -129,12 +135,7 @@ impl Replica {
 
     fn send_now(&mut self, spec: &QueueSpec, outgoing: Outgoing, message: Option<Message>) {
         match (outgoing, message) {
-            (Outgoing::Attaching(sender, number), _) => {
-                self.push_event(spec.id, sender, QueueEvent::Attaching { number });
-            }
-            (Outgoing::Attached(sender, number), _) => {
-                self.push_event(spec.id, sender, QueueEvent::Attached { number });
-            }
+            (Outgoing::Marker(node, event), _) => self.push_event(spec.id, node, event),
             (
                 Outgoing::Deliver { consumer, seq, redelivered, delivery_count, resent },
                 Some(message),

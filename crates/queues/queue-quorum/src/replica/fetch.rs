@@ -412,7 +412,7 @@ impl Replica {
                     ranges.push(SeqRange::single(None, get.seq));
                     gets.push((get.sender, get.number));
                 }
-                Outgoing::Attaching(..) | Outgoing::Attached(..) => {}
+                Outgoing::Marker(..) => {}
             }
         }
         let dead_letters = leader.forwarder.drop_unreadable(lost);

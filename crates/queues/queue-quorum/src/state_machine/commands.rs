@@ -96,6 +96,8 @@ impl QueueStateMachine {
             | QueueCommand::Grant { .. }
             | QueueCommand::Credit { .. }
             | QueueCommand::Limit { .. }
+            | QueueCommand::RunAhead { .. }
+            | QueueCommand::TakeBack { .. }
             | QueueCommand::Get { .. }
             | QueueCommand::Move(_)
             | QueueCommand::Progress(_)

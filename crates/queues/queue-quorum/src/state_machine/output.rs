@@ -41,6 +41,8 @@ pub enum Output {
     Resend { consumer: ConsumerId, seq: Seq, redelivered: bool, delivery_count: u32 },
     /// End of an attach. `unknown` lists the sender's consumers that have no subscription.
     Attached { sender: NodeBoot, number: u64, unknown: Vec<ConsumerId> },
+    /// The queue has taken back the earlier deliveries that a consumer has not received.
+    TakenBack { sender: NodeBoot, consumer: ConsumerId },
     /// The first offset of a stream consumer.
     Started { consumer: ConsumerId, offset: u64 },
     /// A consumer was removed. `previous` is its node, if it had one.

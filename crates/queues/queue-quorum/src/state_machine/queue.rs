@@ -140,9 +140,13 @@ impl QueueStore {
             };
             let SeqRange { holder: consumer, first, last } = *range;
             self.run(cx, Command::Settle { consumer, first, last, outcome, more });
-            if !self.cancelled.is_empty() && self.queue.unsettled_count_for(holder) == 0 {
-                self.cancelled.remove(&holder);
-            }
+            self.forget_if_drained(holder);
+        }
+    }
+
+    fn forget_if_drained(&mut self, consumer: ConsumerId) {
+        if !self.cancelled.is_empty() && self.queue.unsettled_count_for(consumer) == 0 {
+            self.cancelled.remove(&consumer);
         }
     }
 
@@ -281,6 +285,15 @@ impl MessageStore for QueueStore {
             QueueCommand::Grant { consumer, count } => Command::Grant { consumer, count },
             QueueCommand::Credit { consumer, last } => Command::Credit { consumer, last },
             QueueCommand::Limit { consumer } => Command::RequireGrants { consumer },
+            QueueCommand::RunAhead { consumer, count } => Command::RunAhead { consumer, count },
+            QueueCommand::TakeBack { consumer, seen } => {
+                cx.outputs.push(Output::TakenBack { sender: cx.sender, consumer });
+                if let CoreReply::Count(unseen) = self.run(cx, Command::TakeBack { consumer, seen })
+                {
+                    stats.delivered = stats.delivered.saturating_sub(unseen);
+                }
+                return self.forget_if_drained(consumer);
+            }
             QueueCommand::Touch => Command::Touch,
             QueueCommand::NodeLost { .. } => return self.queue.on_node_lost(cx.now),
             QueueCommand::Tick => Command::Tick,
@@ -354,7 +367,7 @@ impl MessageStore for QueueStore {
     }
 
     fn ready_count(&self) -> u64 {
-        self.queue.ready_count()
+        self.queue.ready_count() + self.queue.ahead_count()
     }
 
     fn view(&self, id: QueueId, consumers: Vec<ConsumerView>) -> QueueView {
@@ -399,6 +412,7 @@ impl MessageStore for QueueStore {
             cx.outputs.push(Output::Effect(Effect::Demand { consumer }));
         }
         cx.outputs.extend(self.queue.credit_request(consumer).map(Output::Effect));
+        cx.outputs.extend(self.queue.pending_recall(consumer).map(Output::Effect));
         let returned = self.queue.overdue_count(consumer) as u64;
         if returned > 0 {
             cx.outputs.push(Output::Effect(Effect::TimedOut { consumer, returned }));

@@ -35,6 +35,7 @@
 //! Deliveries that the queue does not track are never skipped or resent. A classic queue resends
 //! nothing: in step 2 it removes the node's consumers and requeues their messages.
 
+mod ahead;
 mod conversion;
 pub(super) mod failover;
 mod outage;
@@ -48,7 +49,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use client_api::request::{ChannelId, CreditRequest, Delivery, Error, Event, Outcome};
+use client_api::request::{ChannelId, CreditRequest, Delivery, Error, Event, Flow, Outcome};
 use model::cancel::CancelReason;
 use model::flow::FlowReason::{QueueDeleted, QueueFull, QueueUnavailable};
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
@@ -192,6 +193,7 @@ pub struct QueueClient {
     queries: BTreeMap<u64, PendingCommand>,
     last_query: u64,
     consumers: BTreeMap<ConsumerId, LocalConsumer>,
+    ahead: ahead::Ahead,
     /// The attach in progress, if any.
     attaching: Option<AttachState>,
     /// When the queue's disk was last seen full. Publish timeouts start no earlier than this.
@@ -236,6 +238,7 @@ impl QueueClient {
             queries: BTreeMap::new(),
             last_query: command::FIRST_QUERY,
             consumers: BTreeMap::new(),
+            ahead: ahead::Ahead::default(),
             attaching: None,
             disk_full_at: Timestamp(0),
             after_deletion: Vec::new(),
@@ -340,6 +343,7 @@ impl QueueClient {
         if self.is_unused() {
             self.push(now, QueueCommand::Hello, Waiter::None);
         }
+        self.end_ahead_before(now, &command);
         match &command {
             QueueCommand::Settle { ranges, .. } | QueueCommand::SettleFetched { ranges, .. } => {
                 self.on_settled(ranges);
@@ -347,6 +351,11 @@ impl QueueClient {
             QueueCommand::Grant { consumer, count } => {
                 if let Some(state) = self.consumers.get_mut(consumer) {
                     state.add_grant(*count);
+                }
+            }
+            QueueCommand::Limit { consumer } => {
+                if let Some(state) = self.consumers.get_mut(consumer) {
+                    state.spec.flow = Flow::Granted;
                 }
             }
             // The user may have lost its permission, and a session cannot return a delivery that
@@ -469,6 +478,7 @@ impl QueueClient {
         });
         let received = unsettled.take(MAX_RECEIVED_RANGES).collect();
         let number = self.push(now, QueueCommand::Attach { consumers, received }, Waiter::None);
+        self.ahead.on_attach_submitted();
         self.attaching =
             Some(AttachState { number, is_resending: false, settled: BTreeSet::new() });
     }
@@ -476,7 +486,8 @@ impl QueueClient {
     /// When [`Self::tick`] must be called next.
     pub fn deadline(&self) -> Option<Timestamp> {
         let deadlines = [self.resend_deadline(), self.deferral_deadline(), self.query_deadline()];
-        deadlines.into_iter().flatten().chain(self.slow_polls.front().map(|poll| poll.0)).min()
+        let slow_poll = self.slow_polls.front().map(|poll| poll.0);
+        deadlines.into_iter().chain([slow_poll, self.ahead.deadline()]).flatten().min()
     }
 
     fn resend_deadline(&self) -> Option<Timestamp> {
@@ -495,6 +506,9 @@ impl QueueClient {
     pub fn tick(&mut self, now: Timestamp) {
         while let Some((_, reply_to, reply)) = self.slow_polls.pop_front_if(|poll| poll.0 <= now) {
             reply_to.send(reply);
+        }
+        if self.ahead.deadline().is_some_and(|deadline| deadline <= now) {
+            self.end_ahead(now);
         }
         if self.query_deadline().is_some_and(|deadline| deadline <= now) {
             self.submit_queries(now);
@@ -683,17 +697,21 @@ impl QueueClient {
                     self.on_reply(now, outboxes, request, reply);
                 }
             }
+            QueueEvent::Deliver { consumer, .. } if self.ahead.drops(consumer) => {}
+            QueueEvent::Recall { .. } => self.end_ahead(now),
+            QueueEvent::TakenBack { consumer } => self.ahead.on_taken_back(consumer),
             QueueEvent::Deliver { consumer, seq, redelivered, resent, message } => {
                 if let Some(channel) = self.accept_delivery(now, consumer, seq, resent, auto_acks) {
                     let (queue, to) = (self.queue, Some(consumer));
                     let delivery =
                         Delivery { channel, consumer: to, queue, seq, redelivered, message };
-                    self.notify_consumer(outboxes, consumer, |_| Event::Deliver(delivery));
+                    self.deliver(now, outboxes, delivery);
                 }
             }
             QueueEvent::Attaching { number } => {
-                if let Some(attaching) = &mut self.attaching {
-                    attaching.is_resending |= attaching.number == number;
+                if let Some(attaching) = self.attaching.as_mut().filter(|it| it.number == number) {
+                    attaching.is_resending = true;
+                    self.ahead.on_attaching();
                 }
             }
             QueueEvent::Attached { number } => {
@@ -706,9 +724,11 @@ impl QueueClient {
             // The session keeps its unsettled messages: a cancel that races with a leader change
             // ends up here.
             QueueEvent::Cancelled { consumer, reason } => {
+                self.end_ahead(now);
                 self.cancel_consumer(outboxes, consumer, reason);
             }
             QueueEvent::TimedOut { consumer, code, text } => {
+                self.end_ahead(now);
                 let error = Error::new(code, text);
                 let event = |channel| Event::ConsumerTimedOut { channel, consumer, error };
                 self.notify_consumer(outboxes, consumer, event);

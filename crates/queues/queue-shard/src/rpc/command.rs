@@ -141,6 +141,11 @@ pub enum QueueCommand {
     /// Temporary queues only, from cluster version 2: replaces a publish that was confirmed without
     /// the queue. If that publish has arrived after all, this is a duplicate and has no effect.
     Skipped,
+    /// Raft groups only, from cluster version 2: asks for up to `count` deliveries beyond the prefetch.
+    RunAhead { consumer: ConsumerId, count: u16 },
+    /// Ends `RunAhead`. The consumer has received only the inclusive ranges `seen`. Its node drops all
+    /// deliveries to it until [`QueueEvent::TakenBack`](super::response::QueueEvent::TakenBack).
+    TakeBack { consumer: ConsumerId, seen: Vec<(Seq, Seq)> },
     /// Placeholder for a command that could not be decoded. It consumes its number and is rejected.
     /// Must remain the last variant, because serde does not count a skipped one when it decodes.
     #[serde(skip)]

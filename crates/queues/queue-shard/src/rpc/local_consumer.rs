@@ -85,6 +85,11 @@ impl LocalConsumer {
         self.unsettled.0.iter().map(|(first, last)| (Seq(*first), Seq(*last)))
     }
 
+    pub(super) fn unsettled_count(&self) -> usize {
+        let count: u64 = self.unsettled().map(|(first, last)| last.0 - first.0 + 1).sum();
+        usize::try_from(count).unwrap_or(usize::MAX)
+    }
+
     pub(super) fn on_settled(&mut self, first: Seq, last: Seq) {
         self.unsettled.remove(first.0, last.0);
     }

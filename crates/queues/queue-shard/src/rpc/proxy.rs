@@ -133,6 +133,7 @@ impl QueueProxy {
     }
 
     fn submit(&mut self, cx: &mut ShardContext, command: QueueCommand, reply_to: ReplyTo) {
+        self.client.end_ahead_before(cx.now, &command);
         match &command {
             QueueCommand::Detach { detach, .. } => {
                 for &consumer in &detach.consumers {
@@ -155,7 +156,14 @@ impl QueueProxy {
             _ => {}
         }
         let waiter = if reply_to.is_none() { Waiter::None } else { Waiter::Reply(reply_to) };
+        let may_run_ahead = matches!(command, QueueCommand::Settle { .. })
+            && self.spec.placement.is_group()
+            // A classic or quorum queue has these from cluster version 2 on.
+            && self.spec.settings.safeguards().is_some();
         self.client.submit(cx.now, command, waiter);
+        if may_run_ahead {
+            self.client.continue_ahead(cx.now, &mut cx.outboxes);
+        }
     }
 
     /// Cancels the consumers of an expiring queue that has been out of reach for `timeout`, or at

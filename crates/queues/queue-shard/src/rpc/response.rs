@@ -64,6 +64,10 @@ pub enum QueueEvent {
     /// A temporary queue has missed messages, and has removed its consumers. Carries the AMQP reply
     /// code and text that close their channels.
     Interrupted { code: u16, text: String },
+    /// The consumer may no longer run ahead.
+    Recall { consumer: ConsumerId },
+    /// The queue has taken back the earlier deliveries that the consumer has not received.
+    TakenBack { consumer: ConsumerId },
 }
 
 /// The result of a command that has a waiting caller.
@@ -311,6 +315,8 @@ mod tests {
                 reply(Reply::Offsets(OffsetReply::LimitReached)),
                 reply(Reply::Offsets(OffsetReply::NextOffset(9))),
                 QueueEvent::Interrupted { code: 406, text: "gap".into() },
+                QueueEvent::Recall { consumer: ConsumerId(5) },
+                QueueEvent::TakenBack { consumer: ConsumerId(5) },
             ],
         }
     }
@@ -359,6 +365,7 @@ mod tests {
             E::Reply { reply: Reply::NoQueue, .. }, E::Reply { reply: Reply::Stopped, .. },
             E::Reply { reply: Reply::DelayedCancelled(..), .. },
             E::Reply { reply: Reply::Deleted(..), .. }, E::Interrupted { .. },
+            E::Recall { .. }, E::TakenBack { .. },
         };
         golden::assert_values("queue-events", &response.events, codec::encode, |bytes| {
             codec::decode_shared(bytes).unwrap()

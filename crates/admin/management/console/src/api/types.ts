@@ -1110,6 +1110,7 @@ export interface Queue {
   consumer_details?: Array<Consumer>;
   consumer_utilisation?: number;
   consumers?: number;
+  conversion_percent?: number;
   counters_id?: string;
   deduplication_keys?: number;
   delayed_exchange?: string;

@@ -7,6 +7,7 @@ import { navigate, withQuery } from "../lib/router";
 import { QueueBalance } from "../parts/balances";
 import { AddBinding, BINDING_COLUMNS } from "../parts/bindings";
 import { Activity, DepthChart, RateChart, useHistory } from "../parts/charts";
+import { Copies, isReplicated } from "../parts/Copies";
 import { DelayedCounts } from "../parts/delayed";
 import { DiscardStatus, SourceDiscards } from "../parts/discards";
 import { GetMessages } from "../parts/GetMessages";
@@ -79,7 +80,7 @@ export function QueuePage({ vhost, name }: Scoped) {
             tabs={[
               { id: "overview", label: "Overview", content: <Summary queue={queue} /> },
               ...(queue.delayed_exchange ? [] : clientTabs(queue)),
-              queue.type !== "classic" && {
+              isReplicated(queue) && {
                 id: "members",
                 label: "Members",
                 content: <Members queue={queue} />,
@@ -145,7 +146,6 @@ function clientTabs(queue: Queue): (Tab | false)[] {
 }
 
 function Summary({ queue }: { queue: Queue }) {
-  const isReplicated = queue.type !== "classic";
   const isStream = queue.type === "stream";
   return (
     <>
@@ -208,9 +208,8 @@ function Summary({ queue }: { queue: Queue }) {
         <Facts
           of={{
             "Virtual host": <VhostLink name={queue.vhost} />,
-            [isReplicated ? "Leader" : "Node"]: <NodeLink name={queue.node} />,
-            "Members online":
-              isReplicated && `${count(queue.online?.length)} of ${count(queue.members?.length)}`,
+            [isReplicated(queue) ? "Leader" : "Node"]: <NodeLink name={queue.node} />,
+            Copies: <Copies queue={queue} />,
             "Consumer capacity": !isStream && percent(queue.consumer_capacity),
             "Delivery limit": queue.delivery_limit ?? false,
             "Delayed retry": queue.delayed_retry ?? false,

@@ -2,6 +2,7 @@ import { useState } from "preact/hooks";
 import { declare } from "../api/client";
 import type { Queue } from "../api/types";
 import { count, rate } from "../lib/format";
+import { Copies, COPY_FIELDS } from "../parts/Copies";
 import { isRetainedStore, NodeLink, QueueLink, queuePath, useScope } from "../parts/links";
 import { QueueState } from "../parts/QueueState";
 import { VhostSelect } from "../parts/selects";
@@ -24,14 +25,12 @@ const FIELDS = [
   "type",
   "state",
   "node",
-  "members",
-  "online",
+  ...COPY_FIELDS,
   "policy",
   "durable",
   "auto_delete",
   "exclusive",
   "paused",
-  "arguments.x-journal",
   "delayed_exchange",
   "consumers",
   "messages_ready",
@@ -86,6 +85,7 @@ function QueueList() {
         },
         { title: "State", sort: "state", cell: (queue) => <QueueState queue={queue} /> },
         { title: "Node", sort: "node", cell: (queue) => <NodeLink name={queue.node} /> },
+        { title: "Copies", cell: (queue) => <Copies queue={queue} /> },
         numeric("Ready", (queue) => <Waiting queue={queue} />, "messages_ready"),
         numeric(
           "Unacked",

@@ -25,7 +25,7 @@ export function Reconciliation() {
   return (
     <Page
       title="Reconciliation"
-      subtitle="Each node restores the members of the quorum queues that it leads."
+      subtitle="Each node restores the copies of the queues that it leads."
       actions={
         can("administrator") && (
           <button onClick={() => reconcile().catch(toastError)}>Reconcile now</button>

@@ -23,7 +23,7 @@ const INDEXES = [
 
 const quorumPath = ({ vhost, name }: Scoped) => path`queues/quorum/${vhost}/${name}`;
 
-/** The Raft members of a quorum queue or stream, and what the reconciler will do about them. */
+/** The Raft members of a replicated queue or stream, and what the reconciler will do about them. */
 export function Members({ queue }: { queue: Queue }) {
   const url = quorumPath(queue);
   const status = useResource<QuorumMember[]>(`${url}/status`);

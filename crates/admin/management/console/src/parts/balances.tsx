@@ -4,6 +4,7 @@ import type { Exchange, Queue } from "../api/types";
 import { count, plural } from "../lib/format";
 import { Section } from "../ui/layout";
 import type { Tone } from "../ui/text";
+import { isReplicated } from "./Copies";
 import { discardTitle, explainDiscard } from "./discards";
 import { ExchangeLink } from "./links";
 
@@ -91,7 +92,7 @@ export function QueueBalance({ queue }: { queue: Queue }) {
         right={[{ label: "Still here", value: present }, ...exits.map(exitTerm)]}
       />
       <small>
-        {queue.type === "classic"
+        {!isReplicated(queue)
           ? "Counted since this node began to serve the queue."
           : "The counts survive restarts and changes of leader."}
         {hasDeadLettered && typeof deadLetterExchange === "string" && (

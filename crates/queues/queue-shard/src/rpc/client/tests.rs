@@ -1,9 +1,10 @@
 //! Tests of the queue client's handling of responses and leader changes.
 
+mod ahead;
+
 use std::sync::Arc;
 
 use client_api::mailbox::Mailbox;
-use client_api::request::Flow;
 use model::message::Message;
 use queue_core::settings::{Semantics, Settings};
 use runtime::memory::Pool;

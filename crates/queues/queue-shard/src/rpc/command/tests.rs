@@ -291,6 +291,8 @@ fn commands_match_golden() {
     }));
     let empty = IfEmpty::ExceptFetched(2);
     commands.push(C::Delete(DeleteConditions { empty, ..DeleteConditions::default() }));
+    commands.push(C::RunAhead { consumer: ConsumerId(5), count: 128 });
+    commands.push(C::TakeBack { consumer: ConsumerId(5), seen: vec![(Seq(3), Seq(4))] });
     // `Invalid` has no encoding of its own.
     golden::assert_covers! { commands;
         C::Publish(..), C::Settle { .. }, C::Sent { .. }, C::Limit { .. }, C::Grant { .. },
@@ -299,7 +301,7 @@ fn commands_match_golden() {
         C::Attach { .. }, C::Configure(..), C::Tick, C::NodeRestarted { .. }, C::NodeLost { .. },
         C::Forwarded(..), C::Version(..), C::Move(..), C::Progress(..), C::Offsets(..),
         C::ForgetKeys { .. }, C::CancelDelayed { .. }, C::Evict { .. }, C::Noop | C::Invalid { .. },
-        C::SettleFetched { .. }, C::Skipped,
+        C::SettleFetched { .. }, C::Skipped, C::RunAhead { .. }, C::TakeBack { .. },
     };
     golden::assert_values("queue-commands", &commands, codec::encode, |bytes| {
         C::decode(bytes).unwrap()

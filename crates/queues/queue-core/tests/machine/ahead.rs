@@ -1,0 +1,91 @@
+//! A consumer that receives messages beyond its prefetch.
+
+use model::id::{ConsumerId, Seq};
+use model::time::Millis;
+use queue_core::command::{Command, Outcome, Reply};
+use queue_core::effect::Effect;
+use queue_core::queue::Queue;
+use queue_core::settings::Settings;
+
+use crate::fixture::{Fixture, classic, deliver, quorum, release};
+
+const RECALL: Effect = Effect::Recall { consumer: ConsumerId(1) };
+
+/// Consumer 1 has a prefetch of 1 and message 1, and its node holds messages 2 to 4 of 6.
+fn running(settings: Settings) -> Fixture {
+    let mut fixture = Fixture::new(settings);
+    fixture.publish_many(6);
+    assert_eq!(fixture.consume_prefetch(1, 1), [deliver(1, 1)]);
+    assert_eq!(run_ahead(&mut fixture), [2, 3, 4].map(|seq| deliver(1, seq)));
+    fixture
+}
+
+fn run_ahead(fixture: &mut Fixture) -> Vec<Effect> {
+    fixture.apply(Command::RunAhead { consumer: ConsumerId(1), count: 3 })
+}
+
+fn take_back(fixture: &mut Fixture, seen: &[u64]) -> Vec<Effect> {
+    let mut snapshot = Vec::new();
+    fixture.queue.encode(&mut snapshot);
+    fixture.queue = Queue::decode(&snapshot).unwrap();
+    let seen = seen.iter().map(|seq| (Seq(*seq), Seq(*seq))).collect();
+    fixture.apply(Command::TakeBack { consumer: ConsumerId(1), seen })
+}
+
+type Cause<'a> = &'a dyn Fn(&mut Fixture) -> Vec<Effect>;
+
+#[test]
+fn messages_that_are_taken_back_keep_their_place_and_are_not_redelivered() {
+    for settings in [classic(), quorum()] {
+        let mut fixture = running(settings);
+        assert_eq!(fixture.settle(1, 1, Outcome::Accept), [release(1, 1), deliver(1, 5)]);
+        assert_eq!((fixture.queue.ahead_count(), fixture.queue.ahead_bytes()), (3, 30));
+        assert_eq!(take_back(&mut fixture, &[2]), []);
+        assert_eq!((fixture.reply, fixture.counts()), (Reply::Count(3), (4, 1)));
+        assert_eq!(fixture.consume_prefetch(2, 0), [3, 4, 5, 6].map(|seq| deliver(2, seq)));
+    }
+}
+
+#[test]
+fn an_unseen_delivery_within_the_prefetch_is_repeated() {
+    let mut fixture = running(classic());
+    assert_eq!(take_back(&mut fixture, &[]), [deliver(1, 1)]);
+    assert_eq!(fixture.counts(), (5, 1));
+}
+
+#[test]
+fn whatever_should_precede_the_held_messages_recalls_them() {
+    let settings = Settings { max_priority: Some(9), ..classic() };
+    let causes: [Cause<'_>; 5] = [
+        &|it| it.publish_priority(5),
+        &|it| it.consume_prefetch(2, 1),
+        &|it| it.apply(Command::Get { no_ack: false }),
+        &|it| it.configure(Settings { max_length: Some(100), ..settings.clone() }),
+        &|it| it.settle(1, 1, Outcome::Return),
+    ];
+    for (index, cause) in causes.iter().enumerate() {
+        let mut fixture = running(settings.clone());
+        assert!(cause(&mut fixture).contains(&RECALL), "cause {index}");
+        assert_eq!(fixture.queue.pending_recall(ConsumerId(1)), Some(RECALL));
+        assert_eq!(fixture.publish(), [], "cause {index}");
+    }
+}
+
+#[test]
+fn a_purge_removes_the_held_messages_when_they_return() {
+    let mut fixture = running(quorum());
+    assert_eq!(fixture.apply(Command::Purge), [RECALL, release(5, 6)]);
+    fixture.publish();
+    assert_eq!(take_back(&mut fixture, &[1]), [release(2, 4)]);
+    assert_eq!(fixture.ready_order(), [7]);
+    assert!(fixture.queue.balance().adds_up_to(fixture.queue.present_count()));
+}
+
+#[test]
+fn a_message_that_expires_soon_stays_in_the_queue() {
+    let mut fixture = Fixture::new(Settings { message_ttl: Some(Millis(500)), ..classic() });
+    fixture.publish_many(3);
+    fixture.consume_prefetch(1, 1);
+    assert_eq!(run_ahead(&mut fixture), []);
+    assert_eq!(fixture.advance(500), [release(2, 3)]);
+}
