@@ -32,16 +32,17 @@ await_node() {
   done
 }
 
-# start_cluster SIZE: starts nodes 1 to SIZE. Quorum queues get a member on each of them.
+# start_cluster SIZE [FIRST]: starts SIZE nodes from number FIRST (1). Quorum queues get a member on each.
 start_cluster() {
-  local i peers=()
-  for i in $(seq "$1"); do peers+=("\"n$i@127.0.0.1:$((port + 100 + i))\""); done
-  for i in $(seq "$1"); do
+  local i numbers peers=()
+  numbers=$(seq "${2:-1}" $((${2:-1} + $1 - 1)))
+  for i in $numbers; do peers+=("\"n$i@127.0.0.1:$((port + 100 + i))\""); done
+  for i in $numbers; do
     start_node "$i" --set "node.name=n$i" --set "listeners.peer=127.0.0.1:$((port + 100 + i))" \
       --set cluster.secret=only-for-this-benchmark --set "cluster.peers=[$(join "${peers[@]}")]" \
       --set "quorum_queue.initial_group_size=$1"
   done
-  for i in $(seq "$1"); do await_node "$i" || return; done
+  for i in $numbers; do await_node "$i" || return; done
 }
 
 # Sends SIGKILL to all nodes and keeps their data.

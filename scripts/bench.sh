@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Starts two single Leveret nodes, one with a slow disk, and a cluster of three. Compares them with
-# another broker, and writes docs/benchmarks.md and its chart. A round takes about five minutes.
+# Starts a single Leveret node and a cluster of three, and both again with slow disks. Compares them with
+# another broker, and writes docs/benchmarks.md and its chart. A round takes about seven minutes.
 # Needs openssl, jq and a C compiler. All variables are optional; lists are comma-separated. See
 # bench-nodes.sh for more.
 #   PEER_URI, PEER_TLS_URI, PEER_PID    a single node of the other broker
@@ -23,6 +23,7 @@ start_node 0 --set "listeners.amqps=127.0.0.1:$((port + 100))" \
 start_cluster 3
 cc -O2 -shared -fPIC -o "$data/slow-sync.so" scripts/slow-sync.c
 LD_PRELOAD=$data/slow-sync.so start_node 4
+LD_PRELOAD=$data/slow-sync.so start_cluster 3 5
 await_node 0
 await_node 4
 # The library has no effect if the broker is linked statically or bypasses libc.
@@ -30,7 +31,8 @@ await_node 4
   jq -e '.confirms.latency.p50 >= 2' >/dev/null || { echo "slow-sync.so does not delay the confirms of node 4" >&2; exit 1; }
 
 brokers=(--leveret "uri=$(uri 0) tls-uri=amqps://guest:guest@127.0.0.1:$((port + 100))/%2f pid=${pids[0]}
-  cluster-uri=$(uri 1),$(uri 2) cluster-pid=$(join "${pids[@]:1:3}") slow-disk-uri=$(uri 4)")
+  cluster-uri=$(uri 1),$(uri 2) cluster-pid=$(join "${pids[@]:1:3}") slow-disk-uri=$(uri 4)
+  slow-cluster-uri=$(uri 5)")
 if [ -n "${PEER_URI:-}${PEER_CLUSTER_URI:-}" ]; then
   brokers+=(--peer "uri=${PEER_URI:-} tls-uri=${PEER_TLS_URI:-} pid=${PEER_PID:-}
     cluster-uri=${PEER_CLUSTER_URI:-} cluster-pid=${PEER_CLUSTER_PID:-}")

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 
 use super::chart;
 use super::results::{CPU, DISK, LATENCY_P50, LATENCY_P99, MEMORY, Metric, RATE, Results};
-use super::workloads::Target::{self, Classic, Quorum, SlowDisk};
+use super::workloads::Target::{self, Classic, Cluster, Quorum, SlowCluster, SlowDisk};
 use super::workloads::{self, OPERATIONS, THROUGHPUT, Workload, named};
 
 const PAGE: &str = "benchmarks.md";
@@ -36,12 +36,12 @@ fn compose(results: &Results, old_page: &str) -> String {
         join(metrics.iter().map(cell), " | ")
     };
     let operations = OPERATIONS.iter().map(|workload| {
-        let figures = [Classic, Quorum].map(|target| cells(workload, target, &[LATENCY_P50, CPU]));
+        let figures = [Classic, Cluster, Quorum].map(|target| cells(workload, target, &[LATENCY_P50, CPU]));
         format!("| {} | {} |", workload.title, figures.join(" | "))
     });
-    let slow_disk = |workload: &Workload, metric: Metric| {
-        let slow = results.figures(workload, SlowDisk, &metric).swap_remove(0);
-        format!("{slow} | {}", cells(workload, Classic, &[metric]))
+    let slow_disk = |workload: &Workload, [slow, normal]: [Target; 2], metric: Metric| {
+        let slow = results.figures(workload, slow, &metric).swap_remove(0);
+        format!("{slow} | {}", cells(workload, normal, &[metric]))
     };
     let throughput = workloads::with_targets(THROUGHPUT).filter(|(_, target)| *target != SlowDisk);
     let throughput = throughput.map(|(workload, target)| {
@@ -68,8 +68,9 @@ fn compose(results: &Results, old_page: &str) -> String {
         pair = results.brokers.join(" / "),
         chart = CHART,
         operations = join(operations, "\n"),
-        lone_publisher = slow_disk(named("confirm"), LATENCY_P50),
-        fifty_publishers = slow_disk(named("workers-50"), RATE),
+        lone_publisher = slow_disk(named("confirm"), [SlowDisk, Classic], LATENCY_P50),
+        fifty_publishers = slow_disk(named("workers-50"), [SlowDisk, Classic], RATE),
+        lone_consumer = slow_disk(named("prefetch-1"), [SlowCluster, Cluster], RATE),
         throughput = join(throughput, "\n"),
         disk_bytes = results.figures(named("steady-1000"), Classic, &DISK).join(" against "),
         shortfalls = join(shortfalls, "\n"),

@@ -27,8 +27,8 @@ const GRACE: Duration = Duration::from_mins(1);
 pub struct CompareOptions {
     /// Leveret's deployments, as space-separated KEY=VALUE pairs with comma-separated lists: uri,
     /// tls-uri and pid of a single node; cluster-uri and cluster-pid of three nodes;
-    /// slow-disk-uri of a node whose syncs take 2 ms longer. Workloads whose URI is missing are
-    /// not run
+    /// slow-disk-uri and slow-cluster-uri of a node and a cluster whose syncs take 2 ms longer.
+    /// Workloads whose URI is missing are not run
     #[arg(long, value_name = "SPEC", value_parser = Broker::parse)]
     leveret: Broker,
     /// The other broker's deployments, in the same form
@@ -56,6 +56,7 @@ struct Broker {
     uris: Vec<String>,
     tls_uris: Vec<String>,
     slow_disk_uris: Vec<String>,
+    slow_cluster_uris: Vec<String>,
     pids: Vec<String>,
     cluster_uris: Vec<String>,
     cluster_pids: Vec<String>,
@@ -69,6 +70,7 @@ impl Broker {
                 Some(("uri", values)) => (&mut broker.uris, values),
                 Some(("tls-uri", values)) => (&mut broker.tls_uris, values),
                 Some(("slow-disk-uri", values)) => (&mut broker.slow_disk_uris, values),
+                Some(("slow-cluster-uri", values)) => (&mut broker.slow_cluster_uris, values),
                 Some(("pid", values)) => (&mut broker.pids, values),
                 Some(("cluster-uri", values)) => (&mut broker.cluster_uris, values),
                 Some(("cluster-pid", values)) => (&mut broker.cluster_pids, values),
@@ -96,7 +98,8 @@ impl Broker {
             Target::Classic => (&self.uris, self.pids.as_slice()),
             Target::Tls => (&self.tls_uris, self.pids.as_slice()),
             Target::SlowDisk => (&self.slow_disk_uris, [].as_slice()),
-            Target::Quorum | Target::Follower => (&self.cluster_uris, self.cluster_pids.as_slice()),
+            Target::SlowCluster => (&self.slow_cluster_uris, [].as_slice()),
+            Target::Cluster | Target::Quorum | Target::Follower => (&self.cluster_uris, self.cluster_pids.as_slice()),
         };
         let first = uris.first()?.as_str();
         let mut arguments = match target {

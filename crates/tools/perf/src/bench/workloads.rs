@@ -1,6 +1,6 @@
 //! The workloads of the suite.
 
-use Target::{Classic, Follower, Quorum, SlowDisk, Tls};
+use Target::{Classic, Cluster, Follower, Quorum, SlowCluster, SlowDisk, Tls};
 
 /// The deployment and queue type that a workload runs on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -11,6 +11,10 @@ pub(super) enum Target {
     Tls,
     /// A single node whose syncs are delayed.
     SlowDisk,
+    /// Classic queues on the first of three nodes, with as many copies as the broker gives them.
+    Cluster,
+    /// Likewise, on nodes whose syncs are delayed.
+    SlowCluster,
     /// The first of three nodes, which also declares the queues and therefore leads them.
     Quorum,
     /// The second of those nodes.
@@ -23,6 +27,8 @@ impl Target {
             Classic => "classic",
             Tls => "classic-tls",
             SlowDisk => "classic-slow-disk",
+            Cluster => "classic-cluster",
+            SlowCluster => "classic-slow-cluster",
             Quorum => "quorum",
             Follower => "quorum-follower",
         }
@@ -49,42 +55,46 @@ impl Workload {
     }
 }
 
-const BOTH: &[Target] = &[Classic, Quorum];
-const WITH_SLOW_DISK: &[Target] = &[Classic, SlowDisk, Quorum];
+const USUAL: &[Target] = &[Classic, Cluster, Quorum];
+const WITH_SLOW_DISK: &[Target] = &[Classic, SlowDisk, Cluster, Quorum];
 
 #[rustfmt::skip]
 pub(super) const OPERATIONS: &[Workload] = &[
-    Workload { name: "connect", title: "Connect, declare, publish and close", targets: BOTH,
+    Workload { name: "connect", title: "Connect, declare, publish and close", targets: USUAL,
         options: "--publishers 0 --repeat connect --persistent --size 1024" },
     Workload { name: "confirm", title: "Publish and wait for the confirm", targets: WITH_SLOW_DISK,
         options: "--publishers 0 --repeat confirm --persistent --size 1024" },
-    Workload { name: "rpc", title: "RPC with direct reply-to", targets: BOTH,
+    Workload { name: "rpc", title: "RPC with direct reply-to", targets: USUAL,
         options: "--publishers 0 --repeat rpc --size 1024" },
-    Workload { name: "prefetch-1", title: "Consume with prefetch 1", targets: BOTH,
+    Workload { name: "prefetch-1", title: "Consume with prefetch 1",
+        targets: &[Classic, Cluster, SlowCluster, Quorum],
         options: "--publishers 0 --repeat prefetch --persistent --size 1024" },
-    Workload { name: "redeclare", title: "Redeclare a queue", targets: BOTH,
+    Workload { name: "redeclare", title: "Redeclare a queue", targets: USUAL,
         options: "--publishers 0 --repeat declare" },
-    Workload { name: "get-empty", title: "Empty `basic.get`", targets: BOTH,
+    Workload { name: "get-empty", title: "Empty `basic.get`", targets: USUAL,
         options: "--publishers 0 --repeat get" },
 ];
 
 /// The largest come last, because the memory that they leave resident would inflate later figures.
 #[rustfmt::skip]
 pub(super) const THROUGHPUT: &[Workload] = &[
-    Workload { name: "steady-1000", title: "1,000 messages per second", targets: BOTH,
+    Workload { name: "steady-1000", title: "1,000 messages per second", targets: USUAL,
         options: "--persistent --size 1024 --confirms 100 --ack-every 1 --prefetch 100 --rate 1000" },
     Workload { name: "workers-50", title: "50 publishers, 50 consumers", targets: WITH_SLOW_DISK,
         options: "--persistent --size 1024 --confirms 1 --ack-every 1 --prefetch 1 --publishers 50 \
                   --consumers 50" },
-    Workload { name: "pipelined-16B", title: "Pipelined, 16 B", targets: BOTH,
+    Workload { name: "pipelined-16B", title: "Pipelined, 16 B", targets: USUAL,
         options: "--persistent --size 16 --confirms 1000 --ack-every 10" },
     Workload { name: "pipelined-1KiB", title: "Pipelined, 1 KiB",
-        targets: &[Classic, Tls, Quorum, Follower],
+        targets: &[Classic, Tls, Cluster, Quorum, Follower],
         options: "--persistent --size 1024 --confirms 1000 --ack-every 10" },
-    Workload { name: "fanout-50", title: "Fanout to 50 queues", targets: BOTH,
+    Workload { name: "queues-200", title: "200 queues, one message in flight each", targets: USUAL,
+        options: "--persistent --size 1024 --confirms 1 --ack-every 1 --queues 200 --publishers 200 \
+                  --consumers 200" },
+    Workload { name: "fanout-50", title: "Fanout to 50 queues", targets: USUAL,
         options: "--persistent --size 1024 --confirms 100 --ack-every 10 --queues 50 --consumers 50 \
                   --exchange amq.fanout" },
-    Workload { name: "large-1MiB", title: "Messages of 1 MiB", targets: BOTH,
+    Workload { name: "large-1MiB", title: "Messages of 1 MiB", targets: USUAL,
         options: "--persistent --size 1048576 --confirms 8 --ack-every 1 --prefetch 8" },
     Workload { name: "flood-1KiB", title: "Transient, no confirms or acks", targets: &[Classic],
         options: "--size 1024" },
