@@ -10,7 +10,7 @@ use e2e::content::{Delivery, Properties};
 use e2e::load::Rng;
 use e2e::pair::SYNC_TIMEOUT;
 use e2e::table;
-use e2e::wait::{until, until_equal};
+use e2e::wait::until;
 use e2e::workload::WorkloadSpec;
 use serde_json::json;
 

@@ -4,16 +4,13 @@ use std::fs;
 use std::net::TcpStream;
 use std::path::Path;
 
-use e2e::client::Client;
 use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder, SECRET, quorum_arguments};
 use e2e::ctl::leveretctl;
 use e2e::node::NodeBuilder;
-use e2e::pair::{await_active, await_in_sync};
 use e2e::table;
 use e2e::wait::until;
 use memchr::memmem;
-use serde_json::json;
 
 use crate::identity::{assert_startup_fails, copy_dir, fill, run_leveret};
 use crate::journal_loss::await_three_voters;

@@ -136,13 +136,15 @@ impl OutgoingTransfer<'_> {
     /// queried again. If the location has not changed, the bodies are fetched from another member.
     async fn send_bodies(&mut self, mut indexes: Range<u64>) -> Result<(), SendError> {
         let (mut sent, mut unreadable) = (BTreeSet::new(), None);
-        'export: while let Some(EntryBodies { index, records }) = self.export(indexes.clone())? {
-            for (key, position) in records {
-                if sent.contains(&key) {
-                    continue;
-                }
-                let body = self.sender.log.read_payloads(vec![position]).await?.pop();
-                match body.ok_or(SendError::Stopped)? {
+        'export: while let Some(EntryBodies { index, mut records }) =
+            self.export(indexes.clone())?
+        {
+            records.retain(|(key, _)| !sent.contains(key));
+            // The size of an entry bounds this read, which may be of a thousand small records.
+            let positions = records.iter().map(|(_, position)| *position).collect();
+            let bodies = self.sender.log.read_payloads(positions).await?;
+            for ((key, position), body) in records.into_iter().zip(bodies) {
+                match body {
                     Ok(body) => self.send_body(key, body).await?,
                     Err(error) if unreadable == Some(position) => {
                         let fetched =

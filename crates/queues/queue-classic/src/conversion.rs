@@ -165,7 +165,7 @@ impl ClassicQueues {
             Step::Seal { is_patient, reply_tx } => {
                 queue.stage = Stage::Sealed(Box::new(queue.stage.take_held()));
                 queue.flush_dead_letters(cx);
-                let is_busy = queue.is_busy() || (is_patient && queue.forwarder.is_forwarding());
+                let is_busy = queue.is_busy() || (is_patient && queue.forwarder.has_in_flight());
                 send_reply(reply_tx, if is_busy { None } else { self.freeze(id) });
             }
             Step::Abandon => {
@@ -192,6 +192,7 @@ impl ClassicQueues {
             gets: Vec::new(),
             moves: Vec::new(),
             senders: self.remote_clients.senders(id),
+            confirmed_targets: queue.forwarder.confirmed_targets(),
         });
         queue.holders.export(self.transport.local_boot(), &mut running);
         Some(running)

@@ -14,6 +14,10 @@ impl ClassicQueue {
     }
 
     pub(super) fn pump_dead_letters(&mut self, cx: &mut ShardContext) {
+        // The Raft group would forward them again.
+        if self.stage.is_sealed() {
+            return;
+        }
         let (forwarder, source) = self.forwarder_and_source();
         if forwarder.pump(cx, source) {
             self.start_read(cx);

@@ -185,6 +185,7 @@ impl ClassicQueue {
             .retain(|it| !matches!(it, Request::Browse(request) if request.reply_tx.is_closed()));
         let is_get = |request: &Request| matches!(request, Request::Get { .. });
         let needs_head = self.state_machine.dead_letter_count() < MAX_DEAD_LETTERS
+            || !matches!(self.stage, Stage::Serving)
             || self.state_machine.has_available_consumer()
             || waiting.iter().any(is_get);
         let mut span = 0;

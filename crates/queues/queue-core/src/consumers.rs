@@ -165,6 +165,7 @@ pub(crate) struct SingleActivePolicy {
 
 /// All consumers of a queue, including cancelled consumers with unsettled messages.
 #[derive(Debug, Clone, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent conditions")]
 pub(crate) struct Consumers {
     slots: Vec<Option<Consumer>>,
     free_slots: Vec<ConsumerSlot>,
@@ -186,6 +187,8 @@ pub(crate) struct Consumers {
     draining: bool,
     /// Number of live consumers that require grants and do not have `demand_sent` set.
     awaiting_demand: usize,
+    /// While set, no consumer is [next](Self::next). A snapshot derives this from `queue::ahead`.
+    pub(crate) is_held: bool,
     /// Caches that no window is full, so that [`Consumers::next_for_burst`] can skip its scan.
     no_full_window: bool,
     /// Whether a consumer is in an [`Isolation::SoleTrial`].
@@ -347,7 +350,8 @@ impl Consumers {
 
     /// The consumer that receives the next message.
     pub(crate) fn next(&self) -> Option<ConsumerSlot> {
-        self.groups[self.group_index(*self.ready_priorities.last()?)].ring.front().copied()
+        let priority = self.ready_priorities.last().filter(|_| !self.is_held)?;
+        self.groups[self.group_index(*priority)].ring.front().copied()
     }
 
     /// Whether a consumer can receive a message, or would be asked for a grant.
@@ -358,7 +362,7 @@ impl Consumers {
     /// The consumer to assign a message to beyond its window: by priority, then least loaded.
     pub(crate) fn next_for_burst(&mut self, now: Timestamp) -> Option<ConsumerSlot> {
         self.no_full_window = self.no_full_window || !self.iter().any(Consumer::is_window_full);
-        if self.no_full_window {
+        if self.no_full_window || self.is_held {
             return None;
         }
         self.slots()

@@ -727,6 +727,7 @@ impl Queue {
         self.mark_used(now);
         self.recall(effects);
         let Some(message) = self.take_next(now, effects) else { return Reply::Empty };
+        self.on_ahead_overtaken();
         let (seq, redelivered) = (message.seq, message.delivered);
         self.highest_delivered = self.highest_delivered.max(Some(seq));
         if no_ack {
@@ -759,6 +760,7 @@ impl Queue {
             return Reply::ExclusiveUse;
         }
         self.mark_used(now);
+        self.hold_others(now);
         let slot = self.consumers.insert(subscription);
         self.consumers.elect_active();
         self.consumers.update_rotation(slot);
@@ -777,6 +779,7 @@ impl Queue {
         let slots: Vec<ConsumerSlot> =
             detach.consumers.iter().filter_map(|id| self.consumers.find(*id)).collect();
         self.put_back_acquired(now, &detach.acquired);
+        self.drop_purged_ahead(&detach.consumers, effects);
         self.requeue_detached(now, &slots, detach, effects);
         self.unsubscribe(now, &slots, effects);
     }

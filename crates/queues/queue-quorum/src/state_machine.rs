@@ -121,6 +121,7 @@ impl QueueStateMachine {
             settings: Some(settings),
             store: Store::Queue(Box::new(QueueStore::held(queue, &cancelled, gets, moves))),
             last_seq,
+            confirmed_targets: running.confirmed_targets,
             timestamp: now,
             subscriptions: subscriptions.into_iter().map(|it| (it.consumer, it)).collect(),
             ..Self::new(version::LATEST)

@@ -2,7 +2,9 @@
 //!
 //! It has everything that a new leader knows, so to the queue's clients a conversion is a failover.
 
-use model::id::{ConnectionId, Seq};
+use std::collections::BTreeMap;
+
+use model::id::{ConnectionId, QueueId, Seq};
 use model::sequencing::NodeBoot;
 use queue_core::queue::Queue;
 
@@ -24,6 +26,8 @@ pub struct RunningQueue {
     /// The messages that moves have acquired.
     pub moves: Vec<(Seq, (NodeBoot, ConnectionId))>,
     pub senders: Vec<SenderProgress>,
+    /// See [`crate::forwarder::Forwarder::confirmed_targets`].
+    pub confirmed_targets: BTreeMap<Seq, Vec<QueueId>>,
 }
 
 /// The commands of a queue client that the queue has applied.

@@ -276,6 +276,25 @@ impl Forwarder {
         !self.is_caught_up() || self.lanes.values().any(|lane| !lane.is_refused)
     }
 
+    /// Whether a target has yet to answer for a letter that was sent to it.
+    pub fn has_in_flight(&self) -> bool {
+        self.lanes.values().any(Lane::has_in_flight)
+    }
+
+    /// For each letter that still waits for some of its targets, the others in ascending order.
+    pub fn confirmed_targets(&self) -> BTreeMap<Seq, Vec<QueueId>> {
+        let accepted = self.fanouts.iter().filter(|(_, fanout)| !fanout.is_refused);
+        let mut confirmed: BTreeMap<Seq, Vec<QueueId>> =
+            accepted.map(|(seq, fanout)| (*seq, fanout.targets.clone())).collect();
+        for (target, lane) in &self.lanes {
+            for seq in lane.seqs() {
+                confirmed.entry(seq).and_modify(|targets| targets.retain(|it| it != target));
+            }
+        }
+        confirmed.retain(|_, targets| !targets.is_empty());
+        confirmed
+    }
+
     /// Since when the slowest target with waiting dead letters has confirmed none.
     pub fn stalled_since(&self) -> Option<Timestamp> {
         self.lanes.values().map(|lane| lane.progress_at).min()

@@ -24,7 +24,7 @@ use crate::source::Source;
 /// Each pass copies what has arrived during the last one. Publishers may be faster, so they are few.
 const MAX_PASSES: usize = 4;
 /// How long a sealed queue waits for its dead letters in flight.
-const FORWARDING_TIMEOUT: Duration = Duration::from_secs(1);
+const FORWARDING_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long step 3 may take, for example on a disk that has stalled.
 const SEAL_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -55,14 +55,14 @@ impl Conversion<'_> {
             return Err(NO_ROOM.to_owned());
         }
         let mut keyspace = None;
-        let result = async {
+        let attempt = async {
             let begun = self.submit(ConversionChange::Begin { queue, node }).await?;
             let keyspace = *keyspace.insert(begun.ok_or("the queue has been deleted")?);
             self.write_log(keyspace).await?;
             let member = MemberRef { queue, node, keyspace: keyspace.0 };
             self.submit(ConversionChange::Complete(member)).await.map(drop)
         };
-        let result = result.await;
+        let result = attempt.await;
         // A command can still be applied after an error, but not after a later command.
         while result.is_err() && self.submit(ConversionChange::Abandon { queue }).await.is_err() {
             sleep(RETRY_INTERVAL).await;

@@ -25,7 +25,7 @@ const MARKER_FILE: &str = "moving-queues";
 const WARNING_DELAY: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Returns the index of the last entry that moves queues. If the log cannot be replayed, returns
+/// Returns the index of the last entry that moves or converts queues. If the log cannot be replayed, returns
 /// its last index, because any entry may be a move.
 pub(super) fn find_last_move(opened: &OpenedStorage, log: &RecoveredLog) -> Option<u64> {
     let log = OfflineLog::new(METADATA_GROUP.keyspace(), log.clone()).ok()?;
@@ -44,9 +44,10 @@ fn is_move(entry: &CommittedEntry) -> bool {
     proposal.commands.iter().any(|bytes| {
         matches!(
             Command::decode(bytes),
-            Ok(Command::ChangeJournal(
-                JournalChange::MoveQueues { .. } | JournalChange::Import { .. }
-            ))
+            Ok(Command::Convert(_)
+                | Command::ChangeJournal(
+                    JournalChange::MoveQueues { .. } | JournalChange::Import { .. }
+                ))
         )
     })
 }

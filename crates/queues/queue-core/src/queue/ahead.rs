@@ -6,6 +6,7 @@
 //! [`Command::TakeBack`](crate::command::Command::TakeBack), as it does when the consumer slows down.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use model::balance::Exit;
 use model::id::{ConsumerId, Seq};
@@ -18,9 +19,12 @@ use crate::consumers::ConsumerSlot;
 use crate::effect::Effect;
 use crate::message::Message;
 
-/// A message that expires sooner stays in the queue, where that is noticed. Logs are replayed with this
-/// value, so a change needs a new cluster version.
-const MIN_TTL: Millis = Millis(60_000);
+// Logs are replayed with these values, so a change needs a new cluster version.
+
+/// The shortest TTL and consumer timeout that allow running ahead, which can take seconds of them.
+const MIN_TIME_LEFT: Millis = Millis(60_000);
+/// How long a new consumer waits for the recalled messages, which precede the ready ones.
+const RECALL_TIMEOUT: Millis = Millis(1000);
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Ahead {
@@ -30,6 +34,10 @@ pub(super) struct Ahead {
     /// The priority and number of the last of them.
     last: (u8, Seq),
     is_recalled: bool,
+    /// Until when the other consumers receive nothing.
+    pub(super) holds_others_until: Option<Timestamp>,
+    /// Whether another client has received a later message, so that these return out of order.
+    is_overtaken: bool,
     /// The newest message at the time of a purge, which has missed those that were ahead.
     purged_up_to: Option<Seq>,
 }
@@ -74,27 +82,36 @@ impl Queue {
             return effects.push(Effect::Recall { consumer });
         }
         let last = (u8::MAX, Seq(0));
-        self.ahead =
-            Some(Box::new(Ahead { consumer, count, last, is_recalled: false, purged_up_to: None }));
+        self.ahead = Some(Box::new(Ahead {
+            consumer,
+            count,
+            last,
+            is_recalled: false,
+            holds_others_until: None,
+            is_overtaken: false,
+            purged_up_to: None,
+        }));
     }
 
     /// Delivers ahead as far as possible, or recalls. Follows every command while a consumer runs ahead.
     pub(super) fn run_ahead(&mut self, now: Timestamp, effects: &mut Vec<Effect>) {
+        self.ahead.take_if(|ahead| !self.consumers.contains(ahead.consumer));
+        if self.consumers.is_held && self.ahead_deadline().is_none_or(|deadline| deadline <= now) {
+            self.release_others();
+            self.catch_up(now, effects);
+        }
         while let Some(&Ahead { consumer, count, last, is_recalled, .. }) = self.ahead.as_deref() {
-            let Some(slot) = self.consumers.find(consumer) else {
-                self.ahead = None;
-                return;
-            };
+            let Some(slot) = self.consumers.find(consumer) else { return };
             let (excess, next) = (self.ahead_count(), self.ready.nth(0).and_then(Result::ok));
-            let is_overtaken = self.ready.has_requeued()
+            let is_preceded = self.ready.has_requeued()
                 || next
                     .is_some_and(|it| (Reverse(it.priority), it.seq) < (Reverse(last.0), last.1));
-            if is_recalled || !self.may_run_ahead(slot) || (excess > 0 && is_overtaken) {
+            if is_recalled || !self.may_run_ahead(slot) || (excess > 0 && is_preceded) {
                 return self.recall(effects);
             }
             let is_suitable = |it: &Message| {
                 !it.is_suspect()
-                    && it.expires_at >= now + MIN_TTL
+                    && it.expires_at >= now + MIN_TIME_LEFT
                     && self.consumers.at(slot).takes_ahead(it)
             };
             if excess >= count.into()
@@ -115,7 +132,36 @@ impl Queue {
     fn may_run_ahead(&self, slot: ConsumerSlot) -> bool {
         let has_length_limit =
             self.settings.max_length.is_some() || self.settings.max_length_bytes.is_some();
-        self.consumers.is_only_receiver(slot) && !self.is_limited() && !has_length_limit
+        let timeout = self.consumers.at(slot).timeout(&self.settings);
+        self.consumers.is_only_receiver(slot)
+            && !self.is_limited()
+            && !has_length_limit
+            && timeout.is_none_or(|timeout| timeout >= MIN_TIME_LEFT)
+    }
+
+    /// Keeps a new consumer from receiving later messages before those that are ahead.
+    pub(super) fn hold_others(&mut self, now: Timestamp) {
+        if self.ahead_count() > 0
+            && !self.settings.single_active_consumer
+            && let Some(ahead) = self.ahead.as_mut().filter(|ahead| !ahead.is_overtaken)
+        {
+            ahead.holds_others_until.get_or_insert(now + RECALL_TIMEOUT);
+            self.consumers.is_held = true;
+        }
+    }
+
+    fn release_others(&mut self) {
+        self.consumers.is_held = false;
+        self.on_ahead_overtaken();
+        self.ahead.iter_mut().for_each(|ahead| ahead.holds_others_until = None);
+    }
+
+    pub(super) fn ahead_deadline(&self) -> Option<Timestamp> {
+        self.ahead.as_ref()?.holds_others_until
+    }
+
+    pub(super) fn on_ahead_overtaken(&mut self) {
+        self.ahead.iter_mut().for_each(|ahead| ahead.is_overtaken = true);
     }
 
     pub(super) fn recall(&mut self, effects: &mut Vec<Effect>) {
@@ -125,11 +171,45 @@ impl Queue {
         }
     }
 
-    pub(super) fn purge_ahead(&mut self, effects: &mut Vec<Effect>) {
-        if let Some(ahead) = &mut self.ahead {
-            ahead.purged_up_to = self.last_seq;
-        }
+    /// Returns the number of messages that the purge will remove when they come back.
+    pub(super) fn purge_ahead(&mut self, effects: &mut Vec<Effect>) -> u64 {
         self.recall(effects);
+        let count = self.ahead_count();
+        let Some(ahead) = &mut self.ahead else { return 0 };
+        let is_first = std::mem::replace(&mut ahead.purged_up_to, self.last_seq).is_none();
+        if is_first { count } else { 0 }
+    }
+
+    /// Completes a purge for a consumer that is detached without an answer to its recall.
+    pub(super) fn drop_purged_ahead(
+        &mut self,
+        detached: &BTreeSet<ConsumerId>,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(&Ahead { consumer, purged_up_to, .. }) = self.ahead.as_deref() else { return };
+        let Some(slot) = self.consumers.find(consumer).filter(|_| detached.contains(&consumer))
+        else {
+            return;
+        };
+        let consumer = self.consumers.at(slot);
+        let excess = consumer.unsettled.deliveries().skip(consumer.subscription.prefetch.into());
+        let purged: Vec<Message> =
+            excess.map(|it| it.0).filter(|it| Some(it.seq) <= purged_up_to).collect();
+        for message in &purged {
+            self.unassign_ahead(slot, message);
+            self.remove_purged(message, effects);
+        }
+    }
+
+    fn unassign_ahead(&mut self, slot: ConsumerSlot, message: &Message) {
+        self.consumers.at_mut(slot).unsettled.take(message.seq, message.seq, |_| {});
+        self.untrack_unsettled(message);
+    }
+
+    fn remove_purged(&mut self, message: &Message, effects: &mut Vec<Effect>) {
+        self.evicted += 1;
+        self.on_removed(Exit::Purged, 1, [(message.seq, message.size())]);
+        release(effects, message.seq);
     }
 
     pub(super) fn take_back(
@@ -139,8 +219,10 @@ impl Queue {
         seen: &[(Seq, Seq)],
         effects: &mut Vec<Effect>,
     ) -> Reply {
-        let purged_up_to =
-            self.ahead.take_if(|it| it.consumer == id).and_then(|it| it.purged_up_to);
+        let ahead = self.ahead.take_if(|it| it.consumer == id);
+        self.consumers.is_held &= ahead.is_none();
+        let (purged_up_to, is_overtaken) =
+            ahead.map_or((None, false), |it| (it.purged_up_to, it.is_overtaken));
         let Some(slot) = self.consumers.find(id) else { return Reply::Count(0) };
         let consumer = self.consumers.at(slot);
         let is_seen = |seq: Seq| seen.iter().any(|(first, last)| (*first..=*last).contains(&seq));
@@ -157,16 +239,17 @@ impl Queue {
             delivery_count: it.delivery_count,
         }));
         for message in returned {
-            self.consumers.at_mut(slot).unsettled.take(message.seq, message.seq, |_| {});
-            self.untrack_unsettled(message);
+            self.unassign_ahead(slot, message);
             if Some(message.seq) <= purged_up_to {
-                self.evicted += 1;
-                self.on_removed(Exit::Purged, 1, [(message.seq, message.size())]);
-                release(effects, message.seq);
+                self.remove_purged(message, effects);
             } else {
-                self.ready.requeue_in_place(*message);
+                self.ready.requeue_in_place(Message {
+                    delivered: message.delivered || is_overtaken,
+                    ..*message
+                });
             }
         }
+        // The empty range settles nothing, and the returned messages leave the consumer's window.
         self.on_consumer_settled(now, slot, Seq(1), Seq(0));
         let bytes = returned.iter().map(|message| u64::from(message.bytes)).sum();
         self.on_sent(now, id, u32::try_from(returned.len()).unwrap_or(u32::MAX), bytes, effects);

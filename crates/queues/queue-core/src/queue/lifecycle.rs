@@ -21,6 +21,7 @@ impl Queue {
         let next_message = self.ready.deadline().min(self.delayed.deadline());
         let limits = if self.is_limited() { self.limits_deadline() } else { NEVER };
         let next = next_message.min(limits).min(self.next_timeout).min(self.idle_deadline());
+        let next = next.min(self.ahead_deadline().unwrap_or(NEVER));
         (next != NEVER).then_some(next)
     }
 
@@ -39,7 +40,7 @@ impl Queue {
 
     pub(super) fn purge(&mut self, effects: &mut Vec<Effect>) -> Reply {
         let count = self.ready.len() + self.delayed.len();
-        self.purge_ahead(effects);
+        let ahead = self.purge_ahead(effects);
         self.on_cleared(Exit::Purged, count, &[Stage::Ready, Stage::Delayed]);
         self.evicted += count;
         if !self.dead_letters.is_empty() {
@@ -61,7 +62,7 @@ impl Queue {
                 release(effects, seq);
             }
         }
-        Reply::Count(count)
+        Reply::Count(count + ahead)
     }
 
     /// Counts the `count` messages in `stages`, which are about to be removed.
@@ -78,7 +79,7 @@ impl Queue {
         if_empty: Option<u64>,
         effects: &mut Vec<Effect>,
     ) -> Reply {
-        let count = self.ready.len() + self.delayed.len();
+        let count = self.ready.len() + self.delayed.len() + self.ahead_count();
         let may_return = !self.acquired.is_empty()
             || (self.settings.safeguards.is_some() && Some(self.unsettled_count) > if_empty);
         if if_empty.is_some() && (count > 0 || may_return || !self.dead_letters.is_empty()) {

@@ -25,6 +25,7 @@ use crate::dead_letters::PendingDeadLetters;
 use crate::delayed::DelayedMessages;
 use crate::error::DecodeError;
 use crate::message::Message;
+use crate::queue::ahead::Ahead;
 use crate::ready::ReadyMessages;
 use crate::settings::Settings;
 use crate::unsettled::Unsettled;
@@ -111,7 +112,7 @@ impl Queue {
         let arrivals = ArrivalIndex::decode(reader)?;
         let mut ready = ReadyMessages::decode(settings.semantics, reader)?;
         let delayed = DelayedMessages::decode(reader)?;
-        let consumers =
+        let mut consumers =
             Consumers::decode(Self::single_active_policy(&settings), unsettled_count, reader)?;
         let unsettled_gets = Unsettled::decode(unsettled_count, reader)?;
         let dead_letters = PendingDeadLetters::decode(last_seq, reader)?;
@@ -121,7 +122,9 @@ impl Queue {
         } else {
             reader.take_derived()?
         };
-        let ahead = if reader.is_empty() { None } else { Some(reader.take_derived()?) };
+        let ahead: Option<Box<Ahead>> =
+            if reader.is_empty() { None } else { Some(reader.take_derived()?) };
+        consumers.is_held = ahead.as_ref().is_some_and(|it| it.holds_others_until.is_some());
         reader.finish()?;
         match groups {
             Some(groups) => ready.restore_groups(groups),

@@ -2,7 +2,7 @@
 
 use model::id::{ConsumerId, Seq};
 use model::time::Millis;
-use queue_core::command::{Command, Outcome, Reply};
+use queue_core::command::{Command, Detach, Outcome, Reply};
 use queue_core::effect::Effect;
 use queue_core::queue::Queue;
 use queue_core::settings::Settings;
@@ -75,6 +75,7 @@ fn whatever_should_precede_the_held_messages_recalls_them() {
 fn a_purge_removes_the_held_messages_when_they_return() {
     let mut fixture = running(quorum());
     assert_eq!(fixture.apply(Command::Purge), [RECALL, release(5, 6)]);
+    assert_eq!(fixture.reply, Reply::Count(5));
     fixture.publish();
     assert_eq!(take_back(&mut fixture, &[1]), [release(2, 4)]);
     assert_eq!(fixture.ready_order(), [7]);
@@ -88,4 +89,38 @@ fn a_message_that_expires_soon_stays_in_the_queue() {
     fixture.consume_prefetch(1, 1);
     assert_eq!(run_ahead(&mut fixture), []);
     assert_eq!(fixture.advance(500), [release(2, 3)]);
+}
+
+#[test]
+fn a_new_consumer_gets_the_recalled_messages_first() {
+    let mut fixture = running(classic());
+    assert_eq!(fixture.consume_prefetch(2, 0), [RECALL]);
+    assert_eq!(take_back(&mut fixture, &[1]), [2, 3, 4, 5, 6].map(|seq| deliver(2, seq)));
+}
+
+#[test]
+fn a_new_consumer_waits_only_briefly_and_then_sees_that_the_messages_are_late() {
+    let mut fixture = running(classic());
+    fixture.consume_prefetch(2, 0);
+    assert_eq!(fixture.advance(1000), [5, 6].map(|seq| deliver(2, seq)));
+    let late = take_back(&mut fixture, &[1]);
+    let is_flagged = |effect: &Effect| matches!(effect, Effect::Deliver { redelivered: true, .. });
+    assert!(late.len() == 3 && late.iter().all(is_flagged), "{late:?}");
+}
+
+#[test]
+fn a_purge_holds_if_the_node_never_answers() {
+    let mut fixture = running(classic());
+    fixture.apply(Command::Purge);
+    let detach = Detach { consumers: [ConsumerId(1)].into(), ..Detach::default() };
+    fixture.apply(Command::Detach(detach.into()));
+    assert_eq!(fixture.ready_order(), [1]);
+}
+
+#[test]
+fn a_short_consumer_timeout_prevents_running_ahead() {
+    let mut fixture = Fixture::new(Settings { consumer_timeout: Some(Millis(5000)), ..quorum() });
+    fixture.publish_many(3);
+    fixture.consume_prefetch(1, 1);
+    assert_eq!(run_ahead(&mut fixture), [RECALL]);
 }

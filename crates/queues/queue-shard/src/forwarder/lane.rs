@@ -72,6 +72,16 @@ impl Lane {
         self.backlog.is_empty() && self.in_flight.is_empty() && self.failed.is_empty()
     }
 
+    pub(super) fn has_in_flight(&self) -> bool {
+        !self.in_flight.is_empty()
+    }
+
+    /// The letters that the target has not accepted yet.
+    pub(super) fn seqs(&self) -> impl Iterator<Item = Seq> {
+        let waiting = self.backlog.iter().chain(self.failed.values());
+        waiting.map(|letter| letter.seq).chain(self.in_flight.keys().copied())
+    }
+
     pub(super) fn can_send(&self, now: Timestamp) -> bool {
         self.failed.is_empty()
             && self.retry_at <= now

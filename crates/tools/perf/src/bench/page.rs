@@ -36,7 +36,8 @@ fn compose(results: &Results, old_page: &str) -> String {
         join(metrics.iter().map(cell), " | ")
     };
     let operations = OPERATIONS.iter().map(|workload| {
-        let figures = [Classic, Cluster, Quorum].map(|target| cells(workload, target, &[LATENCY_P50, CPU]));
+        let figures =
+            [Classic, Cluster, Quorum].map(|target| cells(workload, target, &[LATENCY_P50, CPU]));
         format!("| {} | {} |", workload.title, figures.join(" | "))
     });
     let slow_disk = |workload: &Workload, [slow, normal]: [Target; 2], metric: Metric| {

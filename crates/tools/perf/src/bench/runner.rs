@@ -99,7 +99,9 @@ impl Broker {
             Target::Tls => (&self.tls_uris, self.pids.as_slice()),
             Target::SlowDisk => (&self.slow_disk_uris, [].as_slice()),
             Target::SlowCluster => (&self.slow_cluster_uris, [].as_slice()),
-            Target::Cluster | Target::Quorum | Target::Follower => (&self.cluster_uris, self.cluster_pids.as_slice()),
+            Target::Cluster | Target::Quorum | Target::Follower => {
+                (&self.cluster_uris, self.cluster_pids.as_slice())
+            }
         };
         let first = uris.first()?.as_str();
         let mut arguments = match target {

@@ -1,4 +1,5 @@
-//! `chaos`: kills, pauses or partitions one node at a time under a workload of numbered messages.
+//! `chaos`: kills, pauses, partitions or wipes one node at a time under a workload of numbered
+//! messages, with default settings.
 
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
@@ -7,13 +8,14 @@ use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder, node_name, quorum_arguments};
 use e2e::ctl::leveretctl;
 use e2e::load::Rng;
-use e2e::wait::until;
+use e2e::table;
+use e2e::wait::{until, until_some_within};
 use e2e::workload::{Workload, WorkloadSpec};
 
 use crate::Measurement;
 
 const FAULT_INTERVAL: Duration = Duration::from_secs(10);
-/// Number of queues. Their leaders are assigned round-robin.
+/// Number of queues. Their leaders are assigned round-robin, and every second one is a quorum queue.
 const QUEUES: usize = 6;
 /// Messages per second per queue.
 const RATE: u32 = 200;
@@ -28,44 +30,24 @@ pub(crate) enum Fault {
     Pause,
     Partition,
     Drain,
+    Wipe,
 }
 
 pub(crate) fn measure(minutes: usize, seed: u64) -> Measurement {
-    let mut cluster = ClusterBuilder::new()
-        .proxied()
-        .set("quorum_queue.consumer_disconnected_timeout", "5s")
-        .start();
-    let addresses = cluster.addresses();
-    let loads: Vec<Workload> = (0..QUEUES)
-        .map(|number| {
-            let queue = format!("chaos-{number}");
-            cluster
-                .channel(number % 3)
-                .declare_queue(1, &queue, DURABLE, &quorum_arguments())
-                .expect("declare");
-            let nodes_from = |first: usize| -> Vec<_> {
-                (0..3).filter_map(|offset| addresses.get((first + offset) % 3).copied()).collect()
-            };
-            // Vary the placement of the clients relative to the leader.
-            let mut spec =
-                WorkloadSpec::new(&queue, &nodes_from(number), &nodes_from(number + number / 3));
-            spec.rate = RATE;
-            spec.timeout = Duration::from_secs(4);
-            spec.start()
-        })
-        .collect();
+    let mut cluster = ClusterBuilder::new().proxied().start();
+    let loads: Vec<Workload> = (0..QUEUES).map(|number| start_load(&cluster, number)).collect();
     let mut rng = Rng::new(seed);
     let end = Instant::now() + Duration::from_secs(60 * minutes as u64);
     let mut next_fault = Instant::now() + FAULT_INTERVAL / 2;
     let mut slowest = (Duration::ZERO, String::new());
-    let mut counts = [0_usize; 3];
+    let mut counts = [0_usize; 4];
     let mut stuck = Vec::new();
     while next_fault < end {
         std::thread::sleep(next_fault.saturating_duration_since(Instant::now()));
         next_fault += FAULT_INTERVAL;
         let victim = rng.below(3);
-        let kind = rng.below(3);
-        let fault = [Fault::Kill, Fault::Pause, Fault::Partition][kind];
+        let kind = rng.below(10) / 3;
+        let fault = [Fault::Kill, Fault::Pause, Fault::Partition, Fault::Wipe][kind];
         counts[kind] += 1;
         let fault_duration = Duration::from_millis(500 + rng.below(4500) as u64);
         set_fault(&mut cluster, victim, fault, true);
@@ -81,6 +63,10 @@ pub(crate) fn measure(minutes: usize, seed: u64) -> Measurement {
             }
         }
         cluster.await_formed();
+        if matches!(fault, Fault::Wipe) {
+            await_repair(&cluster);
+            next_fault = next_fault.max(Instant::now());
+        }
         if let Some(status) = cluster.nodes.iter_mut().find_map(e2e::node::Node::try_wait) {
             stuck.push(format!("a node exited unexpectedly: {status}"));
             break;
@@ -107,7 +93,7 @@ pub(crate) fn measure(minutes: usize, seed: u64) -> Measurement {
         }
     }
     let [confirmed, nacked, unknown, duplicates, lost] = totals;
-    let [kills, pauses, partitions] = counts;
+    let [kills, pauses, partitions, wipes] = counts;
     if !stuck.is_empty() {
         write!(details, "\n  stuck: {stuck:?}").expect("writing to a String cannot fail");
         cluster.save_logs();
@@ -115,18 +101,47 @@ pub(crate) fn measure(minutes: usize, seed: u64) -> Measurement {
     Measurement {
         summary: format!(
             "{minutes} minutes, seed {seed}: {kills} kills, {pauses} pauses, {partitions} \
-             partitions; {confirmed} confirmed, {lost} of them lost; {nacked} nacked, {unknown} \
-             unconfirmed, {duplicates} redelivered; slowest recovery {:?} ({}){details}",
+             partitions, {wipes} wipes; {confirmed} confirmed, {lost} of them lost; {nacked} nacked, \
+             {unknown} unconfirmed, {duplicates} redelivered; slowest recovery {:?} ({}){details}",
             slowest.0, slowest.1,
         ),
         passed,
     }
 }
 
+fn start_load(cluster: &Cluster, number: usize) -> Workload {
+    let queue = format!("chaos-{number}");
+    let arguments = if number.is_multiple_of(2) {
+        quorum_arguments()
+    } else {
+        table! {}
+    };
+    cluster.channel(number % 3).declare_queue(1, &queue, DURABLE, &arguments).expect("declare");
+    let nodes_from = |first: usize| [0, 1, 2].map(|offset| cluster.amqp((first + offset) % 3));
+    // Vary the placement of the clients relative to the leader.
+    let spec = WorkloadSpec::new(&queue, &nodes_from(number), &nodes_from(number + number / 3));
+    WorkloadSpec { rate: RATE, timeout: Duration::from_secs(4), ..spec }.start()
+}
+
+/// Waits until the health checks allow the next failure.
+fn await_repair(cluster: &Cluster) {
+    let checks = ["quorum-queues-without-lost-members", "node-is-quorum-critical"];
+    let passes = |node: usize| {
+        checks.iter().all(|it| cluster.api(node).get(&format!("health/checks/{it}")).status == 200)
+    };
+    until_some_within(STUCK_TIMEOUT, "the copies are restored", || {
+        (0..3).all(passes).then_some(())
+    });
+}
+
 pub(crate) fn set_fault(cluster: &mut Cluster, victim: usize, fault: Fault, inject: bool) {
     match (fault, inject) {
         (Fault::Kill, true) => cluster.kill(victim),
-        (Fault::Kill, false) => cluster.spawn(victim),
+        (Fault::Wipe, true) => {
+            cluster.kill(victim);
+            cluster.node(victim).wipe();
+        }
+        (Fault::Kill | Fault::Wipe, false) => cluster.spawn(victim),
         (Fault::Pause, true) => cluster.pause(victim),
         (Fault::Pause, false) => cluster.resume(victim),
         (Fault::Partition, true) => cluster.isolate(victim),

@@ -36,7 +36,7 @@ pub(crate) fn measure(backlog: usize) -> Measurement {
     let names = exercise(&cluster, &loads, 0);
 
     let runbook = Runbook::open("upgrade.md");
-    let mut upgrade = Upgrade { cluster, runbook, loads, names, witnessed: 0 };
+    let mut upgrade = Upgrade { cluster, runbook, loads, names, witnessed: 0, is_final: false };
     if old_version == "0.3.0" {
         upgrade.restart_all(&old, &new);
     } else {
@@ -74,6 +74,8 @@ struct Upgrade {
     names: Vec<String>,
     /// The confirms that [`Self::without_errors`] has seen.
     witnessed: usize,
+    /// Whether a classic queue must outlast the restart of its node too.
+    is_final: bool,
 }
 
 impl Upgrade {
@@ -117,12 +119,14 @@ impl Upgrade {
     fn without_errors(&mut self, node: usize, change: impl FnOnce(&mut Self)) {
         let [publisher, consumer] = [1, 2].map(|offset| [self.cluster.amqp((node + offset) % 3)]);
         let queues = [("quorum", quorum_arguments()), ("pair", table! { "x-journal" => "j" })];
+        let queues = queues.into_iter().chain(self.is_final.then(|| ("classic", table! {})));
         let witnesses = queues.map(|(kind, arguments)| {
             let name = format!("witness-{kind}-{}", self.witnessed);
             let mut client = self.cluster.channel(node);
             client.declare_queue(1, &name, DURABLE, &arguments).expect("declare");
             WorkloadSpec { rate: 50, ..WorkloadSpec::new(&name, &publisher, &consumer) }.start()
         });
+        let witnesses: Vec<_> = witnesses.collect();
         await_progress(&witnesses);
         change(self);
         await_progress(&witnesses);
@@ -189,7 +193,13 @@ impl Upgrade {
             leveretctl(&cluster.api(0), &["doctor"]).stdout.contains("enable_feature_flag all")
         };
         assert!(is_reported(&self.cluster), "doctor does not report the unfinalised upgrade");
-        self.without_errors(0, |this| drop(this.runbook.run("Finalise the upgrade")));
+        self.is_final = true;
+        self.without_errors(0, |this| {
+            this.runbook.run("Finalise the upgrade");
+            for queue in ["classic", "priority", &format!("witness-classic-{}", this.witnessed)] {
+                this.cluster.await_copies(1, queue);
+            }
+        });
         until("doctor sees that the upgrade is final", || !is_reported(&self.cluster));
         self.exercise();
         // Each node must read back what it has stored in the new formats.

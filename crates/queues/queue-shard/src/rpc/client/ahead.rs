@@ -40,8 +40,10 @@ pub(super) struct Ahead {
     stage: Stage,
     /// When its session last received a delivery.
     delivered_at: Timestamp,
-    /// While watching, its consecutive fast acknowledgements. While running, its deliveries.
+    /// Its consecutive fast acknowledgements, which begin a run.
     streak: u32,
+    /// The deliveries of the current run.
+    run_length: u32,
     doublings: u32,
 }
 
@@ -52,7 +54,7 @@ enum Stage {
     /// `held` counts as received, so that a new leader does not resend it.
     Running { held: VecDeque<Delivery> },
     /// The leader that has taken the messages back may fail before it says so. A later attach then does.
-    Ending { precedes_attach: bool },
+    Ending { has_later_attach: bool },
 }
 
 impl Ahead {
@@ -68,13 +70,13 @@ impl Ahead {
     }
 
     pub(super) fn on_attach_submitted(&mut self) {
-        if let Stage::Ending { precedes_attach } = &mut self.stage {
-            *precedes_attach = true;
+        if let Stage::Ending { has_later_attach } = &mut self.stage {
+            *has_later_attach = true;
         }
     }
 
     pub(super) fn on_attaching(&mut self) {
-        if matches!(self.stage, Stage::Ending { precedes_attach: true }) {
+        if matches!(self.stage, Stage::Ending { has_later_attach: true }) {
             self.stage = Stage::Watching;
         }
     }
@@ -141,7 +143,7 @@ impl QueueClient {
 
     /// Passes on the held deliveries for which the consumer's prefetch has room.
     fn release_ahead(&mut self, now: Timestamp, outboxes: &mut Outboxes) {
-        let Ahead { consumer, stage, delivered_at, streak, .. } = &mut self.ahead;
+        let Ahead { consumer, stage, delivered_at, run_length, .. } = &mut self.ahead;
         let Stage::Running { held } = stage else { return };
         let Some(state) = consumer.and_then(|id| self.consumers.get(&id)) else { return };
         let Some(outbox) = state.outbox else { return };
@@ -149,7 +151,7 @@ impl QueueClient {
         let room = usize::from(state.spec.flow.prefetch()).saturating_sub(in_session);
         for delivery in held.drain(..room.min(held.len())) {
             outboxes.push(outbox, Event::Deliver(delivery));
-            (*delivered_at, *streak) = (now, streak.saturating_add(1));
+            (*delivered_at, *run_length) = (now, run_length.saturating_add(1));
         }
     }
 
@@ -160,13 +162,13 @@ impl QueueClient {
             return;
         };
         let held = std::mem::take(held);
-        let is_long = std::mem::take(&mut ahead.streak) >= LONG_RUN;
+        let is_long = std::mem::take(&mut ahead.run_length) >= LONG_RUN;
         ahead.doublings = if is_long { 0 } else { MAX_DOUBLINGS.min(ahead.doublings + 1) };
         let Some(state) = self.consumers.get_mut(&consumer) else {
             ahead.stage = Stage::Watching;
             return;
         };
-        ahead.stage = Stage::Ending { precedes_attach: false };
+        ahead.stage = Stage::Ending { has_later_attach: false };
         for Delivery { seq, .. } in held {
             state.on_settled(seq, seq);
         }

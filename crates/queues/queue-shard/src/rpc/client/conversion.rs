@@ -46,6 +46,7 @@ impl QueueClient {
         leader: Option<Leader>,
     ) {
         if !matches!(self.failover, Failover::Resend { .. }) {
+            self.track_consumers();
             self.complete_reset(now);
             self.switch_leader(now, None);
             self.failover = Failover::Resend { hint: None };
@@ -54,8 +55,18 @@ impl QueueClient {
         self.set_leader(now, outboxes, leader);
     }
 
+    /// A consumer from before cluster version 2 may be untracked, but the group awaits its acknowledgements.
+    fn track_consumers(&mut self) {
+        self.consumers.values_mut().for_each(|state| state.spec.track());
+        for pending in self.resend_buffer.pending_mut() {
+            if let QueueCommand::Consume(spec) = &mut pending.command {
+                spec.track();
+            }
+        }
+    }
+
     /// After a broken link, the client has dropped commands and consumers, and relies on its attach to
-    /// remove them from the queue too. In a Raft group an attach removes nothing, but `Hello` does.
+    /// remove them from the queue too (see `outage`). In a Raft group an attach removes nothing, but `Hello` does.
     fn complete_reset(&mut self, now: Timestamp) {
         for pending in self.resend_buffer.pending_mut() {
             if matches!(pending.command, QueueCommand::Attach { .. }) {
