@@ -233,3 +233,26 @@ fn conversion_keeps_a_paged_backlog_and_disturbs_no_client() {
     assert!(messages.iter().all(|it| !it.redelivered));
     assert!(messages.iter().map(Delivery::text).eq((2..BACKLOG).map(|n| n.to_string())));
 }
+
+#[test]
+fn get_beside_a_fast_consumer_takes_the_next_message() {
+    let cluster = start();
+    let mut getter = confirming(&cluster, 0);
+    getter.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
+    publish(&mut getter, "q", 300);
+    let mut consumer = cluster.channel(1);
+    consumer.qos(1, 1, false).unwrap();
+    consumer.consume_with(1, "q", "fast", 0, &table! {}).unwrap();
+    let mut numbers = 0..300;
+    while let Some(number) = numbers.next() {
+        let delivery = consumer.await_delivery(1).unwrap();
+        assert_eq!((delivery.text(), delivery.redelivered), (number.to_string(), false));
+        if number == 100 {
+            // The queue may not have seen the last acknowledgement yet.
+            consumer.inspect_queue(1, "q").unwrap();
+            let got = getter.get(1, "q", true).unwrap().unwrap();
+            assert_eq!((got.text(), got.redelivered), (numbers.next().unwrap().to_string(), false));
+        }
+        consumer.ack(1, delivery.tag, false).unwrap();
+    }
+}

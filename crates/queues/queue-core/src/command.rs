@@ -61,7 +61,8 @@ pub enum Command {
     /// the consumer, and become ready again unchanged, or are repeated if its prefetch has room for
     /// them. Replies [`Reply::Count`] with their number.
     TakeBack { consumer: ConsumerId, seen: Vec<(Seq, Seq)> },
-    /// `basic.get`. Replies [`Reply::GetOk`], [`Reply::Empty`] or [`Reply::SingleActiveConsumer`].
+    /// `basic.get`. Replies [`Reply::GetOk`], [`Reply::Empty`], [`Reply::SingleActiveConsumer`] or
+    /// [`Reply::Recalling`].
     /// Unless `no_ack` is set, the message must be settled with `consumer: None`.
     Get {
         /// Settles the message on delivery. The same command emits its `Effect::Release`, so read
@@ -267,6 +268,8 @@ pub enum Reply {
     Empty,
     /// `basic.get` is refused on a quorum queue with `x-single-active-consumer`.
     SingleActiveConsumer,
+    /// The next message is with a consumer that runs ahead. Repeat the command until it is back.
+    Recalling,
     /// Number of ready and delayed messages that were purged or deleted.
     Count(u64),
     /// The queue was not deleted because it has consumers.

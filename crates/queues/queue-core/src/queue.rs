@@ -726,8 +726,10 @@ impl Queue {
         }
         self.mark_used(now);
         self.recall(effects);
+        if self.hold_others(now) {
+            return Reply::Recalling;
+        }
         let Some(message) = self.take_next(now, effects) else { return Reply::Empty };
-        self.on_ahead_overtaken();
         let (seq, redelivered) = (message.seq, message.delivered);
         self.highest_delivered = self.highest_delivered.max(Some(seq));
         if no_ack {
@@ -760,7 +762,9 @@ impl Queue {
             return Reply::ExclusiveUse;
         }
         self.mark_used(now);
-        self.hold_others(now);
+        if !single_active {
+            self.hold_others(now);
+        }
         let slot = self.consumers.insert(subscription);
         self.consumers.elect_active();
         self.consumers.update_rotation(slot);

@@ -34,8 +34,8 @@ fn explain_single_copy(state: &State, queue: &Queue, target: u64) -> Option<&'st
         _ if queue.conversion.is_some() => Some("The queue is being converted."),
         _ if !state.is_convertible(queue) => Some("The queue's journal has no backup."),
         _ => Some(
-            "The queue is converted while reconciliation is enabled, and three nodes run and have \
-             disk space for it.",
+            "The queue waits for its conversion, which needs reconciliation to be enabled, and three \
+             running nodes with disk space for it.",
         ),
     }
 }

@@ -461,8 +461,9 @@ impl ProblemKind {
                 Warning,
                 Queue,
                 "Only one copy of",
-                "Run three nodes that store queues, and finalise any upgrade. Two nodes and a witness \
-                 can use a journal pair. To accept one copy, set classic_queue.group_size to 1.",
+                "Queues get their copies by themselves once three nodes store queues and any upgrade is \
+                 finalised. Two nodes and a witness can use a journal pair. To accept one copy, set \
+                 classic_queue.group_size to 1.",
                 LIST_COPIES,
             ),
             Self::QueueWithoutConsumers => (

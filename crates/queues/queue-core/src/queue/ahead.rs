@@ -23,7 +23,7 @@ use crate::message::Message;
 
 /// The shortest TTL and consumer timeout that allow running ahead, which can take seconds of them.
 const MIN_TIME_LEFT: Millis = Millis(60_000);
-/// How long a new consumer waits for the recalled messages, which precede the ready ones.
+/// How long another client waits for the recalled messages, which precede the ready ones.
 const RECALL_TIMEOUT: Millis = Millis(1000);
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -36,8 +36,8 @@ pub(super) struct Ahead {
     is_recalled: bool,
     /// Until when the other consumers receive nothing.
     pub(super) holds_others_until: Option<Timestamp>,
-    /// Whether another client has received a later message, so that these return out of order.
-    is_overtaken: bool,
+    /// Whether the others no longer wait, so that the messages count as unsettled and return out of order.
+    is_overdue: bool,
     /// The newest message at the time of a purge, which has missed those that were ahead.
     purged_up_to: Option<Seq>,
 }
@@ -46,7 +46,8 @@ impl Queue {
     /// The consumer that runs ahead, and how many of its messages exceed its prefetch. To users these
     /// are still ready.
     pub fn ahead(&self) -> Option<(ConsumerId, u64)> {
-        let consumer = self.consumers.get(self.ahead.as_ref()?.consumer)?;
+        let consumer =
+            self.consumers.get(self.ahead.as_ref().filter(|it| !it.is_overdue)?.consumer)?;
         let excess =
             consumer.assigned_count().saturating_sub(consumer.subscription.prefetch.into());
         Some((consumer.subscription.consumer, excess as u64))
@@ -88,7 +89,7 @@ impl Queue {
             last,
             is_recalled: false,
             holds_others_until: None,
-            is_overtaken: false,
+            is_overdue: false,
             purged_up_to: None,
         }));
     }
@@ -139,29 +140,26 @@ impl Queue {
             && timeout.is_none_or(|timeout| timeout >= MIN_TIME_LEFT)
     }
 
-    /// Keeps a new consumer from receiving later messages before those that are ahead.
-    pub(super) fn hold_others(&mut self, now: Timestamp) {
-        if self.ahead_count() > 0
-            && !self.settings.single_active_consumer
-            && let Some(ahead) = self.ahead.as_mut().filter(|ahead| !ahead.is_overtaken)
-        {
+    /// Keeps another client from receiving later messages before those that are ahead, and returns
+    /// whether there are any.
+    pub(super) fn hold_others(&mut self, now: Timestamp) -> bool {
+        let must_wait = self.ahead_count() > 0;
+        if must_wait && let Some(ahead) = &mut self.ahead {
             ahead.holds_others_until.get_or_insert(now + RECALL_TIMEOUT);
             self.consumers.is_held = true;
         }
+        must_wait
     }
 
     fn release_others(&mut self) {
         self.consumers.is_held = false;
-        self.on_ahead_overtaken();
-        self.ahead.iter_mut().for_each(|ahead| ahead.holds_others_until = None);
+        if let Some(ahead) = &mut self.ahead {
+            (ahead.holds_others_until, ahead.is_overdue) = (None, true);
+        }
     }
 
     pub(super) fn ahead_deadline(&self) -> Option<Timestamp> {
         self.ahead.as_ref()?.holds_others_until
-    }
-
-    pub(super) fn on_ahead_overtaken(&mut self) {
-        self.ahead.iter_mut().for_each(|ahead| ahead.is_overtaken = true);
     }
 
     pub(super) fn recall(&mut self, effects: &mut Vec<Effect>) {
@@ -175,7 +173,7 @@ impl Queue {
     pub(super) fn purge_ahead(&mut self, effects: &mut Vec<Effect>) -> u64 {
         self.recall(effects);
         let count = self.ahead_count();
-        let Some(ahead) = &mut self.ahead else { return 0 };
+        let Some(ahead) = self.ahead.as_mut().filter(|it| !it.is_overdue) else { return 0 };
         let is_first = std::mem::replace(&mut ahead.purged_up_to, self.last_seq).is_none();
         if is_first { count } else { 0 }
     }
@@ -221,8 +219,8 @@ impl Queue {
     ) -> Reply {
         let ahead = self.ahead.take_if(|it| it.consumer == id);
         self.consumers.is_held &= ahead.is_none();
-        let (purged_up_to, is_overtaken) =
-            ahead.map_or((None, false), |it| (it.purged_up_to, it.is_overtaken));
+        let (purged_up_to, is_overdue) =
+            ahead.map_or((None, false), |it| (it.purged_up_to, it.is_overdue));
         let Some(slot) = self.consumers.find(id) else { return Reply::Count(0) };
         let consumer = self.consumers.at(slot);
         let is_seen = |seq: Seq| seen.iter().any(|(first, last)| (*first..=*last).contains(&seq));
@@ -244,7 +242,7 @@ impl Queue {
                 self.remove_purged(message, effects);
             } else {
                 self.ready.requeue_in_place(Message {
-                    delivered: message.delivered || is_overtaken,
+                    delivered: message.delivered || is_overdue,
                     ..*message
                 });
             }

@@ -124,3 +124,23 @@ fn a_short_consumer_timeout_prevents_running_ahead() {
     fixture.consume_prefetch(1, 1);
     assert_eq!(run_ahead(&mut fixture), [RECALL]);
 }
+
+#[test]
+fn a_get_waits_for_the_recalled_messages_and_marks_none() {
+    let mut fixture = running(classic());
+    assert_eq!(fixture.apply(Command::Get { no_ack: false }), [RECALL]);
+    assert_eq!(fixture.reply, Reply::Recalling);
+    take_back(&mut fixture, &[1]);
+    fixture.apply(Command::Get { no_ack: false });
+    assert!(matches!(fixture.reply, Reply::GetOk { seq: Seq(2), redelivered: false, .. }));
+}
+
+#[test]
+fn messages_count_as_unsettled_once_their_node_has_ignored_a_recall() {
+    let mut fixture = running(classic());
+    fixture.apply(Command::Get { no_ack: false });
+    fixture.advance(1000);
+    assert_eq!(fixture.queue.ahead_count(), 0);
+    fixture.apply(Command::Get { no_ack: false });
+    assert!(matches!(fixture.reply, Reply::GetOk { seq: Seq(5), .. }));
+}

@@ -207,6 +207,8 @@ impl QueueStore {
                 cx.outputs.push(Output::GetDelivery(get));
             }
             CoreReply::SingleActiveConsumer => cx.reply(Reply::SingleActive),
+            // The client repeats a get whose reply is lost.
+            CoreReply::Recalling => cx.reply(Reply::Lost),
             _ => {
                 stats.gets_empty += 1;
                 cx.reply(Reply::Empty);
