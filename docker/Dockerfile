@@ -1,12 +1,17 @@
 # Image of a Leveret node. Build with `make image` from the repository root.
-# BUILD_IMAGE needs Rust 1.95, and both images must be based on the same Debian release.
-ARG BUILD_IMAGE=rust:1.95-bookworm
+# BUILD_IMAGE needs Rust 1.100, and all images must be based on the same Debian release.
+ARG BUILD_IMAGE=rust:1.100-bookworm
+ARG NODE_IMAGE=node:26-bookworm-slim
 ARG BASE_IMAGE=debian:bookworm-slim
 # The stage or image that has the three programs, ca-certificates.crt and optionally busybox in /out.
 ARG BINARIES=compile
 
+FROM ${NODE_IMAGE} AS node
+
 FROM ${BUILD_IMAGE} AS compile
-RUN apt-get update && apt-get install -y --no-install-recommends busybox-static ca-certificates g++ libclang-dev make nodejs npm \
+COPY --from=node /usr/local/bin /usr/local/bin
+COPY --from=node /usr/local/lib/node_modules /usr/local/lib/node_modules
+RUN apt-get update && apt-get install -y --no-install-recommends busybox-static ca-certificates g++ libclang-dev make \
     && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 COPY Cargo.toml Cargo.lock Makefile ./

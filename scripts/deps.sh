@@ -5,7 +5,6 @@
 #   librocksdb       compiled from source if the system has no suitable version, or ROCKSDB=source
 #   libclang         RocksDB bindings (bindgen)
 #   make             jemalloc
-#   Node.js 18, npm  the web console
 #   python3 + venv   the end-to-end tests with pika
 #   openssl          certificates for the TLS tests
 #   haproxy          the load balancer tests
@@ -19,7 +18,11 @@ for_tests=$([ "${1:-test}" = build ] || echo yes)
 rocksdb=${ROCKSDB:-system}
 
 if ! command -v cargo >/dev/null; then
-  echo "cargo is missing: install Rust 1.95 or later with rustup (https://rustup.rs), then try again" >&2
+  echo "cargo is missing: install Rust 1.100 or later with rustup (https://rustup.rs), then try again" >&2
+  exit 1
+fi
+if ! node -e 'process.exit(parseInt(process.versions.node) < 26 ? 1 : 0)' 2>/dev/null; then
+  echo "the web console needs Node.js 26 or later, with npm: install it (https://nodejs.org), then try again" >&2
   exit 1
 fi
 
@@ -29,15 +32,12 @@ has_libclang() {
     compgen -G '/usr/lib/llvm-*/lib/libclang[-.][0-9s]*' >/dev/null || [ -n "${LIBCLANG_PATH:-}" ]
 }
 has_venv() { python3 -c 'import ensurepip, venv' 2>/dev/null; }
-has_node() { node -e 'process.exit(parseInt(process.versions.node) < 18 ? 1 : 0)' 2>/dev/null; }
 
 packages=()
 command -v "${CXX:-c++}" >/dev/null || packages+=(g++)
 has_libclang || packages+=(libclang-dev)
 command -v make >/dev/null || packages+=(make)
 if [ "$rocksdb" = system ] && command -v apt-get >/dev/null; then packages+=(librocksdb-dev); fi
-has_node || packages+=(nodejs)
-command -v npm >/dev/null || packages+=(npm)
 if [ -n "$for_tests" ]; then
   has_venv || packages+=(python3 python3-venv)
   { command -v prometheus && command -v promtool; } >/dev/null || packages+=(prometheus)
@@ -47,10 +47,6 @@ if [ -n "$for_tests" ]; then
   [ -x "${CHROMIUM:-/usr/bin/chromium}" ] || packages+=(chromium fonts-dejavu-core)
 fi
 scripts/apt-install.sh "${packages[@]}"
-if ! has_node; then
-  echo "$(command -v node) is too old: install Node.js 18 or later (https://nodejs.org), then try again" >&2
-  exit 1
-fi
 
 if [ -n "$for_tests" ]; then
   if ! cargo nextest --version >/dev/null 2>&1; then

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Builds docker/Dockerfile as leveret:latest, or one of its stages as leveret:STAGE.
 # Usage: image.sh [STAGE]
-# BUILD_IMAGE and BASE_IMAGE replace the base images. LEVERET_BIN_DIR replaces the compile stage
-# with the binaries in that directory and this machine's CA certificates and BusyBox.
+# BUILD_IMAGE, NODE_IMAGE and BASE_IMAGE replace the base images. LEVERET_BIN_DIR replaces the compile
+# stage with the binaries in that directory and this machine's CA certificates and BusyBox.
 set -euo pipefail
 stage=${1:-}
 root=$(dirname "$0")/..
@@ -11,7 +11,7 @@ if ! docker version >/dev/null; then
   exit 1
 fi
 
-options=(--build-arg BUILD_IMAGE --build-arg BASE_IMAGE ${stage:+--target "$stage"})
+options=(--build-arg BUILD_IMAGE --build-arg NODE_IMAGE --build-arg BASE_IMAGE ${stage:+--target "$stage"})
 if [ -n "${LEVERET_BIN_DIR:-}" ]; then
   busybox=$(command -v busybox) || echo "the image will lack nc and wget: install busybox-static" >&2
   tar -c --dereference --owner 0 --group 0 --mode a+rX --transform 's,^,out/,' \

@@ -6,7 +6,7 @@
 #   lint.sh --fix   only apply Ruff's fixes and format the Python files
 set -euo pipefail
 cd "$(dirname "$0")/.."
-ruff_version=0.17.8
+ruff_version=0.17.9
 mypy_version=2.5.0
 case $* in
 "" | --fix) ;;

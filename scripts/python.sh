@@ -2,7 +2,7 @@
 # Prints the path of a Python interpreter with pika. Creates a cached virtualenv on first use.
 # Usage: python.sh [PACKAGE==VERSION]... The additional packages get a virtualenv named after the first.
 set -euo pipefail
-pika=1.4.4
+pika=1.5.2
 # By default, the other clients of `make test`. `make deps` installs them, so that no test times out doing so.
 [ $# -gt 0 ] || set -- celery==5.7.0 kombu==5.7.0 paho-mqtt==2.2.0 stomp.py==9.0.0 websocket-client==1.9.2
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/leveret/python/pika-$pika-${1/==/-}

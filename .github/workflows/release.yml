@@ -12,8 +12,9 @@ defaults:
     shell: bash
 
 env:
-  # Digests of the indexes for all architectures. Update them before a release.
-  BUILD_IMAGE: rust:1.95-bookworm@sha256:6258907abe69656e41cd992e0b705cdcfabcbbe3db374f92ed2d47121282d4a1
+  # Before a release, pin each image to the current digest of its index for all architectures.
+  BUILD_IMAGE: rust:1.100-bookworm
+  NODE_IMAGE: node:26-bookworm-slim
   BASE_IMAGE: debian:bookworm-slim@sha256:99c0b25c46d0214d5a2091092e7908907dcaecd6a962cde0ac700acee222b6f3
 
 jobs:

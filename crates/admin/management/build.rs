@@ -12,7 +12,7 @@ fn main() {
         && let Err(cause) =
             npm("ci --include=dev --no-audit --no-fund").and_then(|()| npm("run build"))
     {
-        println!("cargo::error=the web console needs Node.js 18 or later and npm: {cause}");
+        println!("cargo::error=the web console needs Node.js 26 or later and npm: {cause}");
     }
 }
 

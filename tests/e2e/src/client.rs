@@ -234,7 +234,7 @@ impl Client {
 
     /// Returns the IDs of the events queued on `channel`, in order.
     pub fn pending_methods(&self, channel: u16) -> Vec<(u16, u16)> {
-        self.inbox.get(&channel).map(|q| q.iter().map(|e| e.id).collect()).unwrap_or_default()
+        self.inbox.get(&channel).map_or_default(|q| q.iter().map(|e| e.id).collect())
     }
 
     /// Reads until the broker closes the channel or the connection, and returns the error.

@@ -52,8 +52,7 @@ impl Properties {
     pub fn deaths(&self) -> Vec<&Table> {
         self.header("x-death")
             .and_then(Value::as_array)
-            .map(|entries| entries.iter().filter_map(Value::as_table).collect())
-            .unwrap_or_default()
+            .map_or_default(|entries| entries.iter().filter_map(Value::as_table).collect())
     }
 
     /// Encodes the property flags and values of a content header.

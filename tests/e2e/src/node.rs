@@ -395,9 +395,7 @@ impl Node {
 
     /// Returns the log output of all runs of this node.
     pub fn log(&self) -> String {
-        fs::read(&self.log)
-            .map(|log| String::from_utf8_lossy(&log).into_owned())
-            .unwrap_or_default()
+        fs::read(&self.log).map_or_default(|log| String::from_utf8_lossy(&log).into_owned())
     }
 
     /// Waits until the log contains `text`, and returns the log. A running node writes its lines
@@ -438,11 +436,11 @@ impl Node {
     }
 
     pub fn open_fds(&self) -> usize {
-        fs::read_dir(format!("/proc/{}/fd", self.pid())).map(Iterator::count).unwrap_or_default()
+        fs::read_dir(format!("/proc/{}/fd", self.pid())).map_or_default(Iterator::count)
     }
 
     pub fn threads(&self) -> usize {
-        fs::read_dir(format!("/proc/{}/task", self.pid())).map(Iterator::count).unwrap_or_default()
+        fs::read_dir(format!("/proc/{}/task", self.pid())).map_or_default(Iterator::count)
     }
 
     /// Returns the user and system CPU time of the process.

@@ -362,6 +362,6 @@ fn a_data_directory_of_an_older_format_is_refused_unchanged() {
                 assert!(text.contains(part), "{text}");
             }
         }
-        assert!(read_tree(&node.directory) == before);
+        assert_eq!(read_tree(&node.directory), before);
     }
 }

@@ -654,8 +654,8 @@ fn per_object_metrics_are_well_formed() {
     client.declare_queue(1, "classic", DURABLE, &table! {}).unwrap();
     client.consume(1, "one", "c").unwrap();
     client.await_deliveries(1, 10).unwrap();
-    for node in 0..3 {
-        let metrics = e2e::http::Api::new(cluster.nodes[node].metrics).anonymous();
+    for (node, process) in cluster.nodes.iter().enumerate() {
+        let metrics = e2e::http::Api::new(process.metrics).anonymous();
         for path in
             ["/metrics", "/metrics/per-object", "/metrics/detailed?family=queue_coarse_metrics"]
         {

@@ -150,7 +150,7 @@ fn write_backup(
             String::new()
         } else {
             // Waiting again for each queue of a node that is down could take hours.
-            let home = Some(queue.home).filter(|_| !queue.has_raft_group());
+            let home = (!queue.has_raft_group()).then_some(queue.home);
             let nodes: BTreeSet<u64> = queue.nodes().chain(home).map(|node| node.0).collect();
             let placement = (queue.journal.clone(), nodes);
             let may_wait = !unavailable_placements.contains(&placement);

@@ -113,10 +113,8 @@ impl Arguments {
             words.extend(options.map(|word| value(&word).unwrap_or(word)));
         }
         let explain = |error: clap::Error| {
-            let name = error
-                .get(ContextKind::InvalidSubcommand)
-                .map(ToString::to_string)
-                .unwrap_or_default();
+            let name =
+                error.get(ContextKind::InvalidSubcommand).map_or_default(ToString::to_string);
             match PROCEDURES.iter().find(|(names, _)| names.contains(&name.as_str())) {
                 Some((_, procedure)) => clap::Error::raw(
                     error.kind(),

@@ -197,7 +197,7 @@ impl Client {
         body: Option<&Value>,
         headers: &[(&str, &str)],
     ) -> Result<Response> {
-        let body = body.map(Value::to_string).unwrap_or_default();
+        let body = body.map_or_default(Value::to_string);
         let headers = [&[JSON], headers].concat();
         let (status, bytes) = self.send_bytes(method, path, body.as_bytes(), &headers)?;
         Ok(Response::parse(status, &bytes))

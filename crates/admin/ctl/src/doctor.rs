@@ -50,9 +50,8 @@ fn describe(problem: &Problem) -> String {
     for ProblemExample { vhost, name, detail, routing_keys } in &problem.examples {
         // The summary already names a single object.
         if problem.count != 1 || detail.is_some() {
-            let vhost =
-                vhost.as_ref().map(|vhost| format!(" in vhost {vhost}")).unwrap_or_default();
-            let detail = detail.as_ref().map(|detail| format!(": {detail}")).unwrap_or_default();
+            let vhost = vhost.as_ref().map_or_default(|vhost| format!(" in vhost {vhost}"));
+            let detail = detail.as_ref().map_or_default(|detail| format!(": {detail}"));
             lines.push(format!("  - {name}{vhost}{detail}"));
         }
         for key in routing_keys {

@@ -75,7 +75,7 @@ pub(crate) fn print_node(cx: &mut CommandContext<'_>) -> Result<()> {
     }
     cx.print_info(&format!("Status of node {name} ..."))?;
     let line = |(label, pointer): &(&str, &str)| {
-        format!("{label}: {}", status.pointer(pointer).map(format_cell).unwrap_or_default())
+        format!("{label}: {}", status.pointer(pointer).map_or_default(format_cell))
     };
     print_section(cx, "Runtime", NODE_LINES.iter().map(line))?;
     print_section(cx, "Alarms", elements(&status["alarms"]).iter().map(describe_alarm))?;

@@ -308,7 +308,7 @@ fn serve_connection(
     // A disconnect cancels the request in progress. hyper does not look for one behind a pipelined
     // request, so the socket is read separately.
     let (mut input, output) = tokio::io::split(stream);
-    let (pipe_rx, mut pipe_tx) = tokio::io::simplex(READ_AHEAD_BYTES);
+    let (mut pipe_tx, pipe_rx) = tokio_util::io::simplex::new(READ_AHEAD_BYTES);
     let stream = TokioIo::new(tokio::io::join(pipe_rx, output));
     let connection = watcher.watch(http.serve_connection(stream, service));
     // Malformed requests and disconnects only affect that client, so errors are ignored.

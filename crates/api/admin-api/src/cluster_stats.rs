@@ -12,7 +12,7 @@ use metadata::state::State;
 use model::address::short_node_name;
 use model::counters::{ByteCounters, ChurnCounters, ExchangeCounters, MessageCounters};
 use model::id::{ConnectionId, NodeId, QueueId};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use crate::stats_query::StatsQuery;
 use crate::view::connection::{ChannelInfo, ConnectionInfo};
@@ -145,7 +145,7 @@ impl ClusterStats {
 }
 
 /// Stored inline, since queues rarely have more than five members.
-type NodeIds = SmallVec<[NodeId; 5]>;
+type NodeIds = SmallVec<NodeId, 5>;
 
 /// A [`QueuePlacement`] with node IDs instead of names.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -163,7 +163,7 @@ struct PlacementIds {
 impl PlacementIds {
     fn from_metadata(queue: &Queue) -> Self {
         let members: NodeIds =
-            if queue.has_raft_group() { queue.nodes().collect() } else { smallvec![queue.home] };
+            if queue.has_raft_group() { queue.nodes().collect() } else { [queue.home].into() };
         Self {
             node: members.first().copied().unwrap_or(queue.home),
             leader: members.first().copied(),
@@ -239,13 +239,12 @@ pub fn merge(
         }
         let merge = if queue.has_raft_group() { merge_group } else { merge_single };
         let (report, ids) = merge(queue, &entries);
-        let reported_state = report.map(|report| report.stats.state).unwrap_or_default();
+        let reported_state = report.map_or_default(|report| report.stats.state);
         let state = derive_state(queue, reported_state, &ids);
         let report = report
             .or_else(|| most_advanced_replica(&entries).filter(|_| state == QueueState::Minority));
         let has_stats = report.is_some() || state == QueueState::Running;
-        let stats =
-            QueueStats { state, ..report.map(|report| report.stats.clone()).unwrap_or_default() };
+        let stats = QueueStats { state, ..report.map_or_default(|report| report.stats.clone()) };
         let consumers = report.map_or(&[][..], |report| report.consumers.as_slice());
         let single_active = !consumers.is_empty() && queue.is_single_active();
         let consumer = |consumer: &ConsumerReport| {
@@ -341,7 +340,7 @@ struct QueueEntry<'a> {
 }
 
 /// The entries of all nodes for one queue, starting with the local node.
-type QueueEntries<'a> = SmallVec<[QueueEntry<'a>; 5]>;
+type QueueEntries<'a> = SmallVec<QueueEntry<'a>, 5>;
 
 impl<'a> ReportCursor<'a> {
     fn new(report: &'a NodeReport) -> Self {
@@ -412,7 +411,7 @@ fn merge_group<'a>(
     let leader_report = leaders.max_by_key(|(_, hosted)| hosted.term);
     let (voters, learners): (NodeIds, &[NodeId]) = match leader_report {
         Some((_, hosted)) if !hosted.voters.is_empty() => {
-            (SmallVec::from_slice(&hosted.voters), &hosted.learners)
+            (hosted.voters.iter().copied().collect(), &hosted.learners)
         }
         _ => (queue.nodes().collect(), &[]),
     };
@@ -430,7 +429,7 @@ fn merge_group<'a>(
     };
     let synchronised = voters.iter().copied().filter(is_online).filter(is_synchronised).collect();
     let mut members = voters;
-    members.extend_from_slice(learners);
+    members.extend(learners);
     let ids = PlacementIds {
         node: leader.or_else(|| queue.nodes().next()).unwrap_or(queue.home),
         leader,

@@ -111,7 +111,7 @@ impl HttpBackend {
 
 /// The `client_id` parameter with a leading `&`, or nothing.
 fn client_parameter(client_id: Option<&str>) -> String {
-    client_id.map(|id| format!("&{}", encode(&[("client_id", id)]))).unwrap_or_default()
+    client_id.map_or_default(|id| format!("&{}", encode(&[("client_id", id)])))
 }
 
 fn encode(pairs: &[(&str, &str)]) -> String {

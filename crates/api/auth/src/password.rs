@@ -7,7 +7,6 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use argon2::password_hash::SaltString;
 use argon2::{Argon2, PasswordHash, PasswordHasher as _, PasswordVerifier as _};
 use metadata::access::{LoginRefusal, password};
 use metadata::objects::user::{HashingAlgorithm, User};
@@ -49,8 +48,8 @@ pub fn hash_blocking(hashing: PasswordHashing, password: &[u8]) -> (HashingAlgor
         PasswordHashing::Sha256 => HashingAlgorithm::Sha256,
         PasswordHashing::Sha512 => HashingAlgorithm::Sha512,
         PasswordHashing::Argon2 => {
-            let salt = SaltString::encode_b64(&rand::random::<[u8; 16]>()).expect("a valid length");
-            let hash = Argon2::default().hash_password(password, &salt);
+            let salt = rand::random::<[u8; 16]>();
+            let hash = Argon2::default().hash_password_with_salt(password, &salt);
             let hash = hash.expect("a password is shorter than 4 GiB");
             return (HashingAlgorithm::Argon2id, hash.to_string());
         }

@@ -3,10 +3,12 @@
 //! It names neither fields nor variants, so their order is part of a format. Append new variants.
 
 use std::cell::RefCell;
+use std::convert::Infallible;
 use std::ops::Range;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use postcard::ser_flavors::{Flavor, Size};
+use postcard::{DeserializerError, UnexpectedEnd};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -138,11 +140,13 @@ pub fn take_frame(bytes: &mut Bytes) -> Result<Bytes, DecodeError> {
     Ok(bytes.split_to(length))
 }
 
-impl From<postcard::Error> for DecodeError {
-    fn from(error: postcard::Error) -> Self {
+impl From<DeserializerError<UnexpectedEnd, Infallible>> for DecodeError {
+    fn from(error: DeserializerError<UnexpectedEnd, Infallible>) -> Self {
         match error {
-            postcard::Error::DeserializeUnexpectedEnd => Self("unexpected end of input"),
-            postcard::Error::SerdeDeCustom => UNKNOWN_VALUE,
+            DeserializerError::Decode(postcard::DecodeError::Pop(_)) => {
+                Self("unexpected end of input")
+            }
+            DeserializerError::Custom(_) => UNKNOWN_VALUE,
             _ => Self("invalid integer, flag or text"),
         }
     }
@@ -152,19 +156,21 @@ struct Append<'a>(&'a mut BytesMut);
 
 impl Flavor for Append<'_> {
     type Output = ();
+    type PushError = Infallible;
+    type FinalizeError = Infallible;
 
     #[inline]
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+    fn try_push(&mut self, byte: u8) -> Result<(), Infallible> {
         self.try_extend(&[byte])
     }
 
     #[inline]
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+    fn try_extend(&mut self, bytes: &[u8]) -> Result<(), Infallible> {
         self.0.extend_from_slice(bytes);
         Ok(())
     }
 
-    fn finalize(self) -> postcard::Result<()> {
+    fn finalize(self) -> Result<(), Infallible> {
         Ok(())
     }
 }

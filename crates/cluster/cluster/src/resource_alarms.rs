@@ -80,7 +80,7 @@ impl ResourceAlarms {
 
     /// Returns the alarms last reported by `node`.
     pub fn remote_alarms(&self, node: NodeId) -> Alarms {
-        self.sources.lock().remote.get(&node).map(|report| report.alarms).unwrap_or_default()
+        self.sources.lock().remote.get(&node).map_or_default(|report| report.alarms)
     }
 
     /// Returns whether this node has a shortage of disk space or a disk alarm.

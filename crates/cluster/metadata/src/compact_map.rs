@@ -15,7 +15,7 @@ const MAX_LIST_LEN: usize = 16;
 
 #[derive(Debug, Clone)]
 pub(crate) enum CompactMap<K: Ord + Clone, V: Clone> {
-    List(SmallVec<[(K, V); 1]>),
+    List(SmallVec<(K, V), 1>),
     Tree(OrdMap<K, V>),
 }
 

@@ -291,7 +291,7 @@ fn resolve_settings(
     let empty = Map::new();
     let [regular, operator] =
         [policy, operator_policy].map(|policy| policy.map_or(&empty, |policy| &policy.definition));
-    let mut definition = policy.map(|policy| policy.definition_for(queue)).unwrap_or_default();
+    let mut definition = policy.map_or_default(|policy| policy.definition_for(queue));
     merge_operator_policy(&mut definition, operator);
     let number = |argument: &str, key: &str| {
         let argument = arguments::integer(arguments, argument);

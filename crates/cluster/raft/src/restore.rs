@@ -66,7 +66,7 @@ impl Host {
 
     /// The ID and position of the entries that a restart would apply.
     pub fn entries_after_snapshot(&self, id: GroupId) -> Vec<(LogEnd, Seq)> {
-        self.group(id).map(|group| group.log.entries_after_snapshot()).unwrap_or_default()
+        self.group(id).map_or_default(|group| group.log.entries_after_snapshot())
     }
 
     /// Locates the live bodies of the first entry in `indexes` that has any.

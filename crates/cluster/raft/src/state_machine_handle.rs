@@ -229,6 +229,6 @@ impl StateMachineHandle {
 
 impl State {
     fn call<T: Default>(&self, call: impl FnOnce(&dyn StateMachine) -> T) -> T {
-        self.machine.as_deref().map(call).unwrap_or_default()
+        self.machine.as_deref().map_or_default(call)
     }
 }

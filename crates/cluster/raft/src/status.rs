@@ -78,7 +78,7 @@ impl Host {
 
     /// Returns every node that votes in the latest membership, including during a change.
     pub fn voters(&self, id: GroupId) -> Vec<NodeId> {
-        self.shared.group(id).map(|group| group.voters()).unwrap_or_default()
+        self.shared.group(id).map_or_default(|group| group.voters())
     }
 
     /// Returns the status of every started group, sorted by ID.

@@ -72,7 +72,7 @@ impl DefinitionFiles {
                 }
             }
         }
-        Ok(Some(Self { path: path.clone(), body: joined, hash: format!("{:x}", hash.finalize()) }))
+        Ok(Some(Self { path: path.clone(), body: joined, hash: hex::encode(hash.finalize()) }))
     }
 
     pub(crate) fn user_names(&self) -> impl Iterator<Item = String> {

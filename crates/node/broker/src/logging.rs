@@ -68,7 +68,7 @@ pub fn init(log: &Log) {
         .expect("start the log thread");
     std::panic::set_hook(Box::new(|panic| {
         // A panic is a bug, so always log its location and backtrace.
-        let location = panic.location().map(ToString::to_string).unwrap_or_default();
+        let location = panic.location().map_or_default(ToString::to_string);
         let text = panic.payload_as_str().unwrap_or("no message");
         let backtrace = std::backtrace::Backtrace::force_capture();
         tracing::error!(target: "broker::panic", location, %backtrace, "panic: {text}");

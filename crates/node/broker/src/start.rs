@@ -589,9 +589,9 @@ fn restore_queues(
 fn read_delivery_marks(kv: &dyn KvStore, identity: &NodeIdentity) -> Option<HashMap<QueueId, Seq>> {
     let record = kv.get(DELIVERY_MARKS_KEY).ok()??;
     let bytes = record.strip_prefix(&identity.boot_nonces.iter().nth_back(1)?.to_le_bytes())?;
-    let read_u64 = |bytes: &[u8]| bytes.try_into().map(u64::from_le_bytes).unwrap_or_default();
-    let read_mark = |pair: &[u8]| (QueueId(read_u64(&pair[..8])), Seq(read_u64(&pair[8..])));
-    Some(bytes.chunks_exact(16).map(read_mark).collect())
+    let read_u64 = |bytes: &[u8]| bytes.try_into().map_or_default(u64::from_le_bytes);
+    let read_mark = |pair: &[u8; 16]| (QueueId(read_u64(&pair[..8])), Seq(read_u64(&pair[8..])));
+    Some(bytes.as_chunks().0.iter().map(read_mark).collect())
 }
 
 async fn wait_until_disconnected(node: &Node) {

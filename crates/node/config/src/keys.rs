@@ -51,7 +51,7 @@ macro_rules! settings {
         $($(#[doc = $doc:literal])+ $field:ident: $type:ty = $default:tt, $range:expr $(, $flag:ident)*;)+
     })+) => {
         $(
-            #[doc = concat!("The values of keys that begin with `", $prefix, "`.")]
+            #[doc = concat!("The values of keys that begin with <code>", $prefix, "</code>.")]
             #[derive(Debug, Clone, PartialEq)]
             $(#[$attribute])*
             pub struct $struct {

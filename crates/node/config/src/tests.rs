@@ -315,7 +315,7 @@ fn inconsistent_keys_are_rejected() {
         assert!(!printed.contains("0123456789abcdef"), "the secret is shown");
     }
     // A default is clamped to the key that bounds it.
-    assert!(from_file("limits.frame_size = 4096").unwrap().0.limits.initial_frame_size == 4096);
+    assert_eq!(from_file("limits.frame_size = 4096").unwrap().0.limits.initial_frame_size, 4096);
     let (config, _) = from_file("journal.sync_delay = 0").unwrap();
     assert_eq!(config.journal.write_delay, Duration::ZERO);
 }

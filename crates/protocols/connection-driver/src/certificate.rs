@@ -142,8 +142,12 @@ fn decode_string(tag: Tag, value: &[u8]) -> Option<String> {
         // Latin-1 in practice.
         Tag::TeletexString => Some(value.iter().map(|&byte| char::from(byte)).collect()),
         Tag::BmpString => {
-            let units: Vec<u16> =
-                value.chunks_exact(2).map(|pair| u16::from_be_bytes([pair[0], pair[1]])).collect();
+            let units: Vec<u16> = value
+                .as_chunks::<2>()
+                .0
+                .iter()
+                .map(|pair| u16::from_be_bytes([pair[0], pair[1]]))
+                .collect();
             String::from_utf16(&units).ok()
         }
         _ => None,

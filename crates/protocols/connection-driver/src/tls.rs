@@ -14,7 +14,7 @@ pub(crate) fn describe(session: &TlsSession) -> TlsPeer {
             Some(rustls::ProtocolVersion::TLSv1_3) => "TLSv1.3".to_owned(),
             other => format!("{other:?}"),
         },
-        cipher: session.cipher.map(|suite| format!("{suite:?}")).unwrap_or_default(),
+        cipher: session.cipher.map_or_default(|suite| format!("{suite:?}")),
         common_name: subject.as_ref().and_then(|subject| subject.common_name.clone()),
         distinguished_name: subject.map(|subject| subject.distinguished_name),
         alternative_names: leaf.and_then(certificate::alternative_names).unwrap_or_default(),

@@ -97,7 +97,7 @@ impl Stage {
 
     /// Returns to [`Self::Serving`].
     fn take_held(&mut self) -> Held {
-        std::mem::replace(self, Self::Serving).held().map(std::mem::take).unwrap_or_default()
+        std::mem::replace(self, Self::Serving).held().map_or_default(std::mem::take)
     }
 }
 

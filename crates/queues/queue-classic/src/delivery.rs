@@ -206,7 +206,7 @@ impl ClassicQueue {
     /// Schedules another read of a message. Returns `false` if it is permanently unreadable.
     fn retry_read(&mut self, cx: &ShardContext, seq: Seq, error: &ReadError) -> bool {
         let previous = self.body_reads.failed.filter(|(failed, ..)| *failed == seq);
-        let failures = previous.map(|(_, failures)| failures).unwrap_or_default();
+        let failures = previous.map_or_default(|(_, failures)| failures);
         let action = self.body_reads.failed.insert((seq, failures)).1.record(error);
         if action == ReadAction::GiveUp {
             return false;

@@ -122,7 +122,7 @@ impl QuorumQueue {
 
     /// Selects a few hundred kilobytes of a stream from `offset` on.
     pub fn select_from(&self, offset: u64) -> StreamSelection {
-        self.replica.as_ref().map(|replica| replica.select_from(offset)).unwrap_or_default()
+        self.replica.as_ref().map_or_default(|replica| replica.select_from(offset))
     }
 
     /// Reads the messages that have just been selected, and calls `on_read` on another

@@ -449,7 +449,7 @@ impl Replica {
 
     /// Takes the responses to send, without the confirms that must wait for deliveries.
     pub(crate) fn take_responses(&mut self, now: Timestamp) -> BTreeMap<NodeBoot, QueueResponse> {
-        self.leader.as_mut().map(|leader| leader.responses.take(now)).unwrap_or_default()
+        self.leader.as_mut().map_or_default(|leader| leader.responses.take(now))
     }
 
     fn oldest_ready(&self) -> Option<Seq> {

@@ -251,7 +251,7 @@ impl FanoutConfirm {
     /// Records that a queue misses the message, unless it is the last one and one is required.
     pub(crate) fn try_miss_queue(&self) -> bool {
         let take = |spare: u32| spare.checked_sub(1);
-        self.spare_queues.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
+        self.spare_queues.try_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
     }
 
     /// Records one queue's result. `None` means that the message is stored with the requested

@@ -88,5 +88,5 @@ impl GatewayContext {
 /// Returns the empty string if no key stands out.
 fn most_common<K: Ord + ToString>(amounts: impl Iterator<Item = (K, u64)>, total: u64) -> String {
     let largest = holders::largest(amounts).filter(|(_, sum)| sum * COMMON_DIVISOR >= total);
-    largest.map(|(key, _)| key.to_string()).unwrap_or_default()
+    largest.map_or_default(|(key, _)| key.to_string())
 }

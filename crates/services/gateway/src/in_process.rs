@@ -191,8 +191,8 @@ impl LocalConnection {
         let session = SessionStatus {
             protocol: AMQP_PROTOCOL.to_owned(),
             state: "running",
-            user: phase.user().map(|user| user.name.to_string()).unwrap_or_default(),
-            vhost: phase.as_open().map(|session| session.vhost.to_string()).unwrap_or_default(),
+            user: phase.user().map_or_default(|user| user.name.to_string()),
+            vhost: phase.as_open().map_or_default(|session| session.vhost.to_string()),
             mechanism: self.mechanism,
             client_properties: self.client_properties(),
             channel_max: CHANNEL,

@@ -198,7 +198,7 @@ impl Gateway {
         if let Some(closed) = outcome.replaced_claim.as_ref().filter(|it| it.is_closed()) {
             is_settled = Box::pin(wills::settle_replaced(&self.cx, closed, clean_start)).await;
         }
-        let mut state = outcome.session_state.map(Bytes::from_owner).unwrap_or_default();
+        let mut state = outcome.session_state.map_or_default(Bytes::from_owner);
         let (mut has_ended, mut unresponsive) = (false, None);
         if let Some(previous) = outcome.previous_owner {
             match self.cx.take_over(previous, clean_start).await {

@@ -83,7 +83,7 @@ impl Phase {
             _ => LoginTimers::default(),
         };
         *self = Self::Open(VhostSession {
-            routes: state.routes().vhost(&vhost).map(Arc::clone).unwrap_or_default(),
+            routes: state.routes().vhost(&vhost).map_or_default(Arc::clone),
             is_traced: state.vhost(&vhost).is_some_and(|vhost| vhost.tracing),
             vhost,
             principal,

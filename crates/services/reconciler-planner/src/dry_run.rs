@@ -48,7 +48,7 @@ pub fn apply_action(observed: &mut ObservedState, action: &Action) {
 
 /// Puts a voter in the place of the members on `node` and its previous incarnations.
 fn add_voter(observed: &mut ObservedState, node: NodeId) {
-    let mut ids = observed.node(node).map(|node| node.previous_ids.clone()).unwrap_or_default();
+    let mut ids = observed.node(node).map_or_default(|node| node.previous_ids.clone());
     ids.push(node);
     let replaces = ids.iter().find_map(|id| observed.record(*id)?.replaces);
     observed.members.retain(|member| !ids.contains(&member.node));

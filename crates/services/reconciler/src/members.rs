@@ -325,7 +325,7 @@ impl MembershipService {
                 .map_err(|error| Refusal::unavailable(error.to_string()))?;
         }
         let state = self.metadata.state();
-        let name = state.node(node).map(|record| &*record.name).unwrap_or_default();
+        let name = state.node(node).map_or_default(|record| &*record.name);
         tracing::warn!(node = name, id = %node, "forgetting node");
         self.metadata.submit(Command::ForgetNode { id: node.0 }).await.map(drop)
     }

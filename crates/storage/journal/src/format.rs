@@ -143,7 +143,7 @@ impl Encoder<'_> {
         self.out.resize(payload_at, 0);
         payload(self.out);
         let (descriptions, payload) = self.out[parts_at..].split_at_mut(payload_at - parts_at);
-        for (part, out) in parts.iter().zip(descriptions.chunks_exact_mut(PART_LEN)) {
+        for (part, out) in parts.iter().zip(descriptions.as_chunks_mut::<PART_LEN>().0) {
             let bytes = payload.get(part.start as usize..part.end as usize).unwrap_or_default();
             let fields = [part.start, part.end, checksum(self.seed, bytes)];
             out.copy_from_slice(fields.map(u32::to_le_bytes).as_flattened());

@@ -116,8 +116,8 @@ impl Manifest {
 
     pub(crate) fn entries(&self) -> BTreeMap<Slot, ManifestEntry> {
         let manifest = self.0.lock();
-        let slots = (1..).zip(manifest.image[offset(1)..].chunks_exact(ENTRY_LEN));
-        let listed = slots.filter(|(_, bytes)| *bytes != [0; ENTRY_LEN]);
+        let slots = (1..).zip(manifest.image[offset(1)..].as_chunks::<ENTRY_LEN>().0);
+        let listed = slots.filter(|(_, bytes)| **bytes != [0; ENTRY_LEN]);
         listed.map(|(slot, bytes)| (slot, decode(bytes))).collect()
     }
 

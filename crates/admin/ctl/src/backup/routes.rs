@@ -141,7 +141,7 @@ fn shovel_targets(state: &State) -> BTreeMap<u64, Vec<Arc<Queue>>> {
         let source = match spec.source.origin {
             Origin::Queue(queue) => queue.name,
             Origin::Exchange { .. } => {
-                ExchangeQueue::load(state, parameter).map(|queue| queue.name).unwrap_or_default()
+                ExchangeQueue::load(state, parameter).map_or_default(|queue| queue.name)
             }
         };
         let (exchange, key) = match &spec.destination.target {

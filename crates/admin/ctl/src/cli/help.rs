@@ -60,7 +60,7 @@ pub(super) fn template() -> String {
     for (heading, commands) in commands_by_topic() {
         lines.push(format!("\n{heading}:"));
         for command in commands {
-            let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+            let about = command.get_about().map_or_default(ToString::to_string);
             let summary = about.split(". ").next().unwrap_or_default();
             let mut name = command.get_name();
             if name.len() > NAME_WIDTH {

@@ -16,7 +16,7 @@ use crate::exit::{CommandError, Exit, Result};
 
 /// Loads the files that the options name. Without `--ca-cert`, the system's CAs are trusted.
 pub(super) fn config(options: &ConnectionOptions) -> Result<TlsConfig> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(runtime::sockets::tls::crypto_provider());
     let roots = match &options.ca_cert {
         Some(path) => read_certificates(path)?,
         None => rustls_native_certs::load_native_certs().certs,

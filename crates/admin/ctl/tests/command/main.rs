@@ -421,7 +421,7 @@ fn activation_sequences_of_the_cluster_are_listed_and_set() {
     for (status, expected) in [(412, 65), (409, 75), (503, 69)] {
         let args = [&args[..], &["--coordinated"]].concat();
         let (exit, out, err, requests) = run_ctl(&args, &[(status, r#"{"reason":"why not"}"#)]);
-        assert!(std::process::ExitCode::from(exit) == std::process::ExitCode::from(expected));
+        assert_eq!(std::process::ExitCode::from(exit), std::process::ExitCode::from(expected));
         assert_eq!((out.as_str(), err.contains("why not"), requests.len()), ("", true, 1));
     }
     let both = [&args[..], &["--coordinated", "--local"]].concat();

@@ -470,7 +470,7 @@ async fn restore(cx: RequestContext) -> ApiResult {
     })?;
     let node = target_node_name(&cx, &request.node);
     let member = unlocked_copy(&state, &info, &node)?;
-    let saved = member.copy.as_ref().map(|copy| copy.saved.as_slice()).unwrap_or_default();
+    let saved = member.copy.as_ref().map_or_default(|copy| copy.saved.as_slice());
     // If several match, use the most recently saved copy.
     let saved_copy = saved.iter().rev().find(|copy| copy.sequence == Some(to.get()));
     let local = member.local_state().map(|local| local.record);

@@ -347,12 +347,12 @@ impl FakeNode {
                 ..QueueStats::default()
             }),
             // A delay queue is declared without placement, so its member has no real node.
-            voters: find_queue(replica.queue)
-                .map(|queue| match queue.delayed_exchange {
+            voters: find_queue(replica.queue).map_or_default(|queue| {
+                match queue.delayed_exchange {
                     Some(_) => vec![LOCAL_ID],
                     None => queue.nodes().collect(),
-                })
-                .unwrap_or_default(),
+                }
+            }),
             learners: Vec::new(),
             catching_up: Vec::new(),
             consumers: Vec::new(),
@@ -932,7 +932,7 @@ impl AdminApi for FakeNode {
     fn journal_copies(&self) -> Vec<JournalCopy> {
         let inner = self.inner.lock();
         let local = inner.copies.iter().find(|entry| entry.node == LOCAL_NAME);
-        local.map(|entry| entry.copies.clone()).unwrap_or_default()
+        local.map_or_default(|entry| entry.copies.clone())
     }
 
     fn sync_metadata(&self) -> Answer<'_, ()> {

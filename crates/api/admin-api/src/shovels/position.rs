@@ -17,7 +17,7 @@ pub const LOCK_PREFIX: &str = "shovel/";
 /// that a user cannot block a shovel in another virtual host.
 pub fn lock_id(vhost: &str, name: &str) -> Name {
     let hash = Sha256::digest(format!("{}:{vhost}{name}", vhost.len()));
-    format!("{LOCK_PREFIX}{hash:x}").into()
+    format!("{LOCK_PREFIX}{}", hex::encode(hash)).into()
 }
 
 /// Where a subscription starts.

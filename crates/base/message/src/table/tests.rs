@@ -63,7 +63,7 @@ fn depth_is_bounded() {
     // A tokio worker has 2 MiB. Unoptimised parser frames are several times larger.
     let stack_size = if cfg!(debug_assertions) { 2 << 20 } else { 512 << 10 };
     let deep = std::thread::Builder::new().stack_size(stack_size).spawn(|| {
-        for tag in [b'F', b'A'] {
+        for tag in *b"FA" {
             assert_eq!(validate(&nested(tag, 10_000)), Err(TableError::TooDeep));
             assert_eq!(parse(&nested(tag, MAX_DEPTH + 1)).err(), Some(TableError::TooDeep));
             let table = parse(&nested(tag, MAX_DEPTH)).unwrap();

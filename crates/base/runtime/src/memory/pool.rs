@@ -166,7 +166,7 @@ impl Pool {
 
     fn try_add(&self, bytes: u64) -> bool {
         let add = |used: u64| used.checked_add(bytes).filter(|_| used < self.capacity());
-        self.0.used.fetch_update(SeqCst, SeqCst, add).is_ok()
+        self.0.used.try_update(SeqCst, SeqCst, add).is_ok()
     }
 
     /// Adds `bytes`, which this share has granted, to its parent if they are within the guarantee.

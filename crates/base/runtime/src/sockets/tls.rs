@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
+use rustls::crypto::CryptoProvider;
 use rustls::crypto::ring::cipher_suite as suite;
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{NoServerSessionStorage, VerifierBuilderError, WebPkiClientVerifier};
@@ -25,6 +25,15 @@ use crate::text::read_commented;
 
 /// Interval between the file checks of [`TlsLoader::watch`].
 const RELOAD_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The algorithms of every TLS connection.
+#[expect(
+    deprecated,
+    reason = "ring lacks post-quantum key exchange, but AWS-LC is a large C build"
+)]
+pub fn crypto_provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
 
 /// The files and protocol settings of a TLS endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -217,7 +226,7 @@ impl TlsSettings {
     }
 
     fn load(&self) -> Result<TlsConfig, TlsError> {
-        let mut provider = default_provider();
+        let mut provider = crypto_provider();
         if !self.ciphers.is_empty() {
             provider.cipher_suites.retain(|suite| self.ciphers.contains(&suite.suite()));
         }

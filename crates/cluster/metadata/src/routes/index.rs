@@ -24,12 +24,10 @@ impl Hasher for NameHasher {
     }
 
     fn write(&mut self, bytes: &[u8]) {
-        let mut words = bytes.chunks_exact(8);
-        for word in &mut words {
-            let word = u64::from_le_bytes(word.try_into().expect("chunks are 8 bytes long"));
+        let (words, rest) = bytes.as_chunks();
+        for word in words.iter().copied().map(u64::from_le_bytes) {
             self.0 = (self.0 ^ word).wrapping_mul(HASH_MULTIPLIER).rotate_left(29);
         }
-        let rest = words.remainder();
         if !rest.is_empty() {
             let mut word = [0; 8];
             word[..rest.len()].copy_from_slice(rest);

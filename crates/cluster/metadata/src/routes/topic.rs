@@ -37,7 +37,7 @@ struct TrieNode {
 }
 
 /// The nodes that match the words consumed so far. The flag marks `#` nodes, which stay active.
-type ActiveNodes<'r> = SmallVec<[(&'r TrieNode, bool); 16]>;
+type ActiveNodes<'r> = SmallVec<(&'r TrieNode, bool), 16>;
 
 impl TopicTrie {
     pub(crate) fn bind(&mut self, key: &str, hop: Hop) {

@@ -100,7 +100,7 @@ pub(crate) struct RouteSink<'r, 'o> {
     steps: usize,
     /// The number of matched queues, including duplicates.
     queue_matches: usize,
-    pending_exchanges: SmallVec<[&'r str; 8]>,
+    pending_exchanges: SmallVec<&'r str, 8>,
 }
 
 impl<'r> RouteSink<'r, '_> {
@@ -167,7 +167,7 @@ impl<'r> RouteSink<'r, '_> {
 /// A set that does not allocate while it is small.
 #[derive(Default)]
 pub(super) struct VisitedSet<T> {
-    inline: SmallVec<[T; 8]>,
+    inline: SmallVec<T, 8>,
     overflow: BTreeSet<T>,
 }
 

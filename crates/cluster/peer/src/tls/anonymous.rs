@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use ring::rand::SystemRandom;
 use ring::signature::Ed25519KeyPair;
+use runtime::sockets::tls::crypto_provider;
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::ring::default_provider;
 use rustls::crypto::ring::sign::any_eddsa_type;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
 use rustls::pki_types::{
@@ -29,7 +29,7 @@ pub(super) fn server_config() -> Arc<ServerConfig> {
         .expect("the generated key is valid");
     let public_key = key.public_key().expect("Ed25519 keys have a public key").as_ref().to_vec();
     let key = Arc::new(CertifiedKey::new(vec![CertificateDer::from(public_key)], key));
-    let mut config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+    let mut config = ServerConfig::builder_with_provider(Arc::new(crypto_provider()))
         .with_protocol_versions(&[&TLS13])
         .expect("ring supports TLS 1.3")
         .with_no_client_auth()
@@ -39,7 +39,7 @@ pub(super) fn server_config() -> Arc<ServerConfig> {
 }
 
 pub(super) fn client_config() -> Arc<ClientConfig> {
-    let provider = default_provider();
+    let provider = crypto_provider();
     let verifier = AnyPublicKey(provider.signature_verification_algorithms);
     let mut config = ClientConfig::builder_with_provider(Arc::new(provider))
         .with_protocol_versions(&[&TLS13])

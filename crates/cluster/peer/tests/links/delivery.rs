@@ -208,8 +208,9 @@ async fn large_payloads_keep_order_and_oversized_are_rejected() {
         let PeerEvent::Messages(_, _, batch) = b.handler.next().await else { panic!("no message") };
         messages.extend(batch);
     }
-    assert!(
-        messages == [Bytes::from_static(b"before"), large.clone(), Bytes::from_static(b"after")]
+    assert_eq!(
+        messages,
+        [Bytes::from_static(b"before"), large.clone(), Bytes::from_static(b"after")]
     );
     let request = a.send_request(B, 1, large.clone()).unwrap();
     let (payload, responder) = b.handler.expect_request().await;
@@ -231,6 +232,6 @@ async fn fragmented_priority_request_interleaves_with_large_message() {
     let request = a.send_request(B, PRIORITY, urgent.clone()).unwrap();
     let (payload, responder) = b.handler.expect_request().await;
     responder.send(payload);
-    assert!(request.await == Ok(urgent));
-    assert!(b.handler.next().await == PeerEvent::Messages(A, 1, vec![large]));
+    assert_eq!(request.await, Ok(urgent));
+    assert_eq!(b.handler.next().await, PeerEvent::Messages(A, 1, vec![large]));
 }

@@ -33,7 +33,7 @@ async fn messages_and_requests_work_over_tls() {
         let PeerEvent::Messages(_, _, messages) = b.handler.next().await else {
             panic!("no message")
         };
-        assert!(messages == [payload.clone()]);
+        assert_eq!(messages, std::slice::from_ref(&payload));
         let (response, ()) = tokio::join!(a.request(NodeId(2), 1, payload, TEST_TIMEOUT), async {
             let (payload, responder) = b.handler.expect_request().await;
             responder.send(payload);

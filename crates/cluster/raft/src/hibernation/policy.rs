@@ -198,10 +198,7 @@ mod tests {
                     StayAwake::SendingSnapshot,
                 ),
                 (Activity { is_changing: true, ..base.clone() }, StayAwake::MembershipChange),
-                (
-                    Activity { applied: Some(log_id(4, 8)), ..base.clone() },
-                    StayAwake::PendingEntries,
-                ),
+                (Activity { applied: Some(log_id(4, 8)), ..base }, StayAwake::PendingEntries),
             ];
             for (activity, reason) in cases {
                 assert_eq!(activity.check_hibernation(IDLE_TIMEOUT), Err(reason));

@@ -50,7 +50,7 @@ fn describe(
     body_bytes: u32,
     message: Option<&Message>,
 ) -> DelayedMessage {
-    let properties = message.map(Message::properties).unwrap_or_default();
+    let properties = message.map_or_default(Message::properties);
     let text = |bytes: &[u8]| String::from_utf8_lossy(&bytes[..bytes.len().min(255)]).into_owned();
     DelayedMessage {
         position,

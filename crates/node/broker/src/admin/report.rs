@@ -154,7 +154,7 @@ fn queue_report(node: &Node, view: QueueView, query: &StatsQuery) -> QueueReport
         term: view.term.unwrap_or(0),
         stats: views::queue_stats(&view),
         consumers: selected.map(|(index, _)| consumer_report(&view, index)).collect(),
-        catching_up: view.term.map(|_| catching_up(node, view.id)).unwrap_or_default(),
+        catching_up: view.term.map_or_default(|_| catching_up(node, view.id)),
         voters: view.voters,
         learners: view.learners,
     }

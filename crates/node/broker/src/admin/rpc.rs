@@ -130,9 +130,8 @@ pub(super) async fn take_snapshots(node: &Node, queues: Vec<QueueId>) -> BTreeMa
 /// Returns a queue's members according to the local replica or, without one, the metadata.
 fn member_nodes(node: &Node, queue: QueueId, leader: Option<NodeId>) -> Vec<NodeId> {
     let status = node.cluster.host.status(GroupId::from(queue));
-    let raft_members: Vec<NodeId> = status
-        .map(|status| status.members.iter().map(|member| member.node).collect())
-        .unwrap_or_default();
+    let raft_members: Vec<NodeId> =
+        status.map_or_default(|status| status.members.iter().map(|member| member.node).collect());
     if !raft_members.is_empty() {
         return raft_members;
     }

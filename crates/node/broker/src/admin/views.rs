@@ -481,7 +481,7 @@ fn expires_at_ms(der: &[u8]) -> u64 {
 /// Describes the other members and all connected peers. Until this node is a member itself, it also
 /// includes the peers that it cannot reach, whose errors explain why it has not joined.
 pub(super) fn other_nodes(node: &Node) -> Vec<RemoteNodeStatus> {
-    let links = node.cluster.transport.links().map(|links| links.peers()).unwrap_or_default();
+    let links = node.cluster.transport.links().map_or_default(|links| links.peers());
     let state = node.router.state();
     let local_name = node.config.node.name.as_str();
     let known = state.nodes().filter(|known| !known.lost).map(|known| known.name.to_string());
@@ -496,7 +496,7 @@ pub(super) fn other_nodes(node: &Node) -> Vec<RemoteNodeStatus> {
     let describe = |name: String| {
         let link = links.iter().find(|peer| *peer.name == *name);
         let up = link.and_then(|link| link.up.as_ref());
-        let alarms = up.map(|up| node.resource_alarms.remote_alarms(up.id)).unwrap_or_default();
+        let alarms = up.map_or_default(|up| node.resource_alarms.remote_alarms(up.id));
         let mut incarnations = state.nodes().filter(|known| !known.lost && *known.name == *name);
         let is_unknown = up.is_some_and(|up| state.node(up.id).is_none());
         let info = up.and_then(|up| HandshakeInfo::decode(&up.handshake_info));

@@ -143,7 +143,7 @@ fn fingerprints_by_identity(body: &JsonObject) -> BTreeMap<String, String> {
             let fingerprint = all.entry(identity(section, object)).or_default();
             let mut canonical = json!([fingerprint, section, content]);
             canonical.sort_all_objects();
-            *fingerprint = format!("{:.16x}", Sha256::digest(canonical.to_string()));
+            *fingerprint = hex::encode(&Sha256::digest(canonical.to_string())[..8]);
         };
         add(section, object);
         if section == "users" {

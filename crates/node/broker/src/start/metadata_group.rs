@@ -109,7 +109,7 @@ pub(super) async fn join(
         )));
     }
     let links = transport.links();
-    let address = links.map(|links| links.local_identity().address.clone()).unwrap_or_default();
+    let address = links.map_or_default(|links| links.local_identity().address.clone());
     let dispatcher = Arc::new(PeerDispatcher(Arc::downgrade(&cluster)));
     let proposer_loop = Arc::clone(&proposer).run(Arc::clone(&dispatcher));
     let controller = ClusterController {
@@ -229,7 +229,7 @@ async fn bind_peer_listener(
             name: config.node.name.as_str().into(),
             id: opened.local.node,
             boot: opened.local.boot,
-            address: advertised.as_ref().map(Address::to_string).unwrap_or_default(),
+            address: advertised.as_ref().map_or_default(Address::to_string),
             handshake_info: info.encode(),
         },
         cluster: config.cluster.name.as_str().into(),

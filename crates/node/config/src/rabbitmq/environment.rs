@@ -201,7 +201,7 @@ impl Shell<'_> {
             }
         }
         // A quote that is still open has swallowed the rest of the file, so it must cause an error.
-        words.extend([word, quote.map(String::from).unwrap_or_default()]);
+        words.extend([word, quote.map_or_default(String::from)]);
         words.retain(|word| !word.is_empty());
         words
     }

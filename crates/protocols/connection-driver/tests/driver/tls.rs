@@ -75,7 +75,7 @@ pub(crate) async fn connect(
     address: SocketAddr,
     certificate: Option<&str>,
 ) -> std::io::Result<TlsStream<TcpStream>> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(runtime::sockets::tls::crypto_provider());
     let mut roots = RootCertStore::empty();
     for certificate in certificates(&testdata("ca.pem")) {
         roots.add(certificate).unwrap();

@@ -246,7 +246,7 @@ impl Queue {
 
     /// Describes at most `limit` groups. Visits every group.
     pub fn list_groups(&self, selection: GroupSelection, limit: usize) -> Vec<GroupState> {
-        self.ready.groups().map(|it| it.list(selection, limit, &self.delayed)).unwrap_or_default()
+        self.ready.groups().map_or_default(|it| it.list(selection, limit, &self.delayed))
     }
 
     /// The first ready and delayed messages of a group from `first` on. `None` unless the queue

@@ -145,7 +145,7 @@ fn dead_letters_keep_queue_order_for_every_reason() {
             DeadLetterReason::Rejected,
         );
 
-        let mut fixture = Fixture::new(Settings { delivery_limit: Some(0), ..settings.clone() });
+        let mut fixture = Fixture::new(Settings { delivery_limit: Some(0), ..settings });
         fixture.publish_many(COUNT);
         fixture.consume(subscription(1));
         assert_dead_letters(&fixture.disconnect(1), DeadLetterReason::DeliveryLimit);

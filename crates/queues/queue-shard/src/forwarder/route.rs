@@ -193,7 +193,7 @@ pub(super) fn exceeds_loop_copy_limit(visited: usize, unvisited: usize) -> bool 
 /// The effective settings of a target queue; the defaults if it was deleted.
 pub(super) fn target_settings(cx: &ShardContext, queue: QueueId) -> QueueSettings {
     let state = cx.router.state();
-    state.queue_by_id(queue).map(|queue| state.effective_queue(queue)).unwrap_or_default()
+    state.queue_by_id(queue).map_or_default(|queue| state.effective_queue(queue))
 }
 
 /// The inputs to dead-letter routing. Unroutable dead letters are retried when these change.
@@ -209,7 +209,7 @@ impl RoutingVersion {
         let state = cx.router.state();
         let routes = state.routes().vhost(&source.spec.vhost);
         Self {
-            routes: routes.map(Arc::downgrade).unwrap_or_default(),
+            routes: routes.map_or_default(Arc::downgrade),
             target: source.spec.dead_letter.clone(),
             keeps_unroutable: keeps_unroutable(source),
         }

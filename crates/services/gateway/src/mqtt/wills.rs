@@ -150,7 +150,7 @@ impl GatewayContext {
         let result = self.metadata_store.submit(Command::Fenced { claim: fence, command }).await;
         let Ok(state) = result.map(|outcome| outcome.session_state) else { return };
         held.on_claimed();
-        held.state = state.map(bytes::Bytes::from_owner).unwrap_or_default();
+        held.state = state.map_or_default(bytes::Bytes::from_owner);
         held.finish(false, Some(memory)).await;
     }
 }

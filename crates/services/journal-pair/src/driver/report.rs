@@ -72,7 +72,7 @@ impl Reporter {
 impl Driver {
     pub(super) fn publish_report(&mut self) {
         let local_state = *self.machine.local();
-        let backlog = self.replicated().map(|replicated| replicated.backlog()).unwrap_or_default();
+        let backlog = self.replicated().map_or_default(|replicated| replicated.backlog());
         let (state, mut reason) = describe_phase(self.machine.phase());
         if let (Phase::Active { .. }, Some((_, error))) = (self.machine.phase(), &self.read_failure)
         {

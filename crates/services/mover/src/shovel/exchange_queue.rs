@@ -58,7 +58,7 @@ pub(super) async fn prepare(
     };
     let queue = arguments.map(|_| queue);
     if queue != saved {
-        let value = queue.as_ref().map(ExchangeQueue::to_lock_value).unwrap_or_default();
+        let value = queue.as_ref().map_or_default(ExchangeQueue::to_lock_value);
         cx.checkpoint.store(&cx.gateway, value).await?;
     }
     Ok(queue.map(|queue| QueueTarget { name: queue.name, arguments: arguments.cloned() }))

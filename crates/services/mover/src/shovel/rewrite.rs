@@ -114,7 +114,7 @@ impl Rewriter {
             return None;
         }
         let old = message.properties();
-        let new = self.replacements.as_ref().map(Message::properties).unwrap_or_default();
+        let new = self.replacements.as_ref().map_or_default(Message::properties);
         let headers =
             edits_headers.then(|| self.rewrite_headers(old.headers.unwrap_or_default(), now_secs));
         let merged = Properties {

@@ -247,8 +247,7 @@ mod tests {
                         let expected: Vec<u64> = pending.iter().copied().filter(is_confirmable).collect();
                         let actual: Vec<u64> = confirms
                             .take_confirmable(has_lease)
-                            .map(|range| (range.from..=range.through).collect())
-                            .unwrap_or_default();
+                            .map_or_default(|range| (range.from..=range.through).collect());
                         prop_assert_eq!(&actual, &expected);
                         for position in actual {
                             pending.remove(&position);

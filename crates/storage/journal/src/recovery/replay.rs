@@ -169,7 +169,7 @@ impl Directory<'_> {
         let reload = |name: &str| if_exists(self.disk.reload(&self.dir.join(name)));
         reload(IDENTITY_FILE)?;
         let manifest = Manifest::open(self.disk, self.dir, Access::Read)?;
-        let mut listed = manifest.map(|manifest| manifest.entries()).unwrap_or_default();
+        let mut listed = manifest.map_or_default(|manifest| manifest.entries());
         let last = listed.iter().max_by_key(|(_, entry)| entry.generation).map(|(slot, _)| *slot);
         // A clean shutdown follows the successful syncs of all segments, and none is written again
         // while it is listed. A backlog can therefore stay in the cache.

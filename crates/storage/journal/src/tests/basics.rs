@@ -21,7 +21,7 @@ fn puts_are_readable_and_recovered() {
     on_both_disks(|disk, dir| {
         let (mut journal, recovery) = open(disk, dir);
         assert!(recovery.is_clean());
-        assert!(recovery.keyspaces().is_empty());
+        assert_eq!(recovery.keyspaces(), []);
         drop(recovery);
         let mut now = Duration::ZERO;
         let ops = vec![put(1, 1, b"one"), put(1, 2, b"two"), put(2, 7, b"")];

@@ -260,7 +260,7 @@ fn corruption_affects_one_record_and_fails_verify() {
         assert_eq!(found.live_damaged, 1, "{found:?}");
         assert_eq!(found.damage.len(), 1);
         assert_eq!(found.damage[0].keyspace, Some(1));
-        let disk: Arc<dyn Disk> = Arc::new(sim.clone());
+        let disk: Arc<dyn Disk> = Arc::new(sim);
         let (mut journal, recovery) = open(&disk, Path::new(DIR));
         drop(recovery);
         assert!(matches!(read(&journal, 1, 4), Err(ReadError::Corrupt)));

@@ -335,7 +335,7 @@ impl Writer {
         let interval = if is_urgent { SHORT_MEASURE_INTERVAL } else { MEASURE_INTERVAL };
         let is_needed = index.segments.iter().any(|segment| segment.usage.is_estimate);
         let due = self.reclaim.measured_at.map_or(now, |at| at + interval);
-        self.reclaim.measure_at = Some(due).filter(|_| is_needed && !self.reclaim.measuring);
+        self.reclaim.measure_at = (is_needed && !self.reclaim.measuring).then_some(due);
         if self.reclaim.measure_at.take_if(|at| now >= *at).is_some() {
             (self.reclaim.measuring, self.reclaim.measured_at) = (true, Some(now));
             self.submit_job(Job::Measure, step);

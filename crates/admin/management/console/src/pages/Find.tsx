@@ -125,7 +125,7 @@ interface Results {
 
 /** Searches `vhost`, or else all virtual hosts. They take turns, so that a backlog hides nothing. */
 function useSearch(vhost: string, query: Query) {
-  const results = useRef<Results[]>();
+  const results = useRef<Results[] | undefined>(undefined);
   const [, setSteps] = useState(0);
   const [isRunning, setRunning] = useState(true);
   const [error, setError] = useState<string>();

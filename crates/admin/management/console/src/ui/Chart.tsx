@@ -31,7 +31,7 @@ interface Props {
 export function Chart(props: Props) {
   const { title, series, seconds, format } = props;
   const host = useRef<HTMLDivElement>(null);
-  const plot = useRef<uPlot>();
+  const plot = useRef<uPlot | undefined>(undefined);
   const [hovered, setHovered] = useState<number>();
   const scheme = colorScheme.use();
   const times = [...new Set(series.flatMap(({ points }) => [...points.keys()]))].sort(

@@ -126,7 +126,7 @@ export function FilteredTable<T extends { name: string }>({
 export function Filter({ label }: { label: string }) {
   const applied = useParam("q");
   const [draft, setDraft] = useState<string>();
-  const timer = useRef<number>();
+  const timer = useRef<number | undefined>(undefined);
   useEffect(() => () => clearTimeout(timer.current), []);
   const edit = (q: string) => {
     setDraft(q);
