@@ -30,7 +30,7 @@ def connect(**options):
 
 
 def wait_for(description, probe, seconds=20):
-    """Polls `probe` wait_for it returns a truthy value, and returns that value."""
+    """Polls `probe` until it returns a truthy value, and returns that value."""
     deadline = time.monotonic() + seconds
     while True:
         value = probe()
@@ -289,7 +289,6 @@ def negotiation(_):
 
 
 def main():
-    connection = connect()
     for step in [
         confirms,
         consuming,
@@ -303,8 +302,9 @@ def main():
         negotiation,
     ]:
         print(step.__name__)
-        step(connection)
-    connection.close()
+        # pika raises the channel errors of one step again in a later one.
+        with connect() as connection:
+            step(connection)
 
 
 main()

@@ -30,13 +30,14 @@ pub(super) async fn mirror_all(operator: &Operator) {
 /// Returns as soon as the API reports two synchronised copies besides the leader.
 pub(crate) async fn await_copies(operator: &Operator, name: &str) {
     let (node, path) = (operator.intact_node(), format!("queues/%2F/{name}"));
-    let status_path = format!("queues/quorum/%2F/{name}/status");
+    // The plan has the leader's view, whereas members learn of their promotion one by one.
+    let plan_path = format!("queues/quorum/%2F/{name}/plan");
     eventually("give a queue three copies", async || {
         loop {
-            if let Ok(status) = http::get(node, &status_path).await {
-                let members = status.as_array().into_iter().flatten();
-                let voters = members.filter(|member| member["Membership"] == "voter").count();
-                assert!(voters != 2, "{name} depends on both of two members: {status}");
+            if let Ok(plan) = http::get(node, &plan_path).await {
+                let members = plan["members"].as_array().into_iter().flatten();
+                let voters = members.filter(|member| member["state"] != "learner").count();
+                assert!(voters != 2, "{name} depends on both of two members: {plan}");
             }
             let queue = http::get(node, &path).await?;
             if queue["synchronised_slave_nodes"].as_array().is_some_and(|it| it.len() >= 2) {

@@ -177,7 +177,7 @@ impl TestApi {
             request = request.header("authorization", format!("Basic {encoded}"));
         }
         for (name, value) in headers {
-            request = request.header(*name, *value);
+            request = request.header(*name, value.as_bytes());
         }
         dispatch(self.router.clone(), request.body(body).unwrap()).await
     }
