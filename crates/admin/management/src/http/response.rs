@@ -61,7 +61,7 @@ impl IntoResponse for ApiResponse {
                 let mut response = json(StatusCode::OK, &value);
                 let name: String = name.chars().filter(|c| !c.is_control() && *c != '"').collect();
                 let disposition = format!("attachment; filename=\"{name}\"");
-                if let Ok(disposition) = HeaderValue::from_str(&disposition) {
+                if let Ok(disposition) = HeaderValue::from_bytes(disposition.as_bytes()) {
                     response.headers_mut().insert(header::CONTENT_DISPOSITION, disposition);
                 }
                 response
@@ -70,7 +70,7 @@ impl IntoResponse for ApiResponse {
             Self::Created => StatusCode::CREATED.into_response(),
             Self::CreatedAt(location) => {
                 let mut response = StatusCode::CREATED.into_response();
-                if let Ok(location) = HeaderValue::from_str(&location) {
+                if let Ok(location) = HeaderValue::from_bytes(location.as_bytes()) {
                     response.headers_mut().insert(header::LOCATION, location);
                 }
                 response
