@@ -106,6 +106,12 @@ export class Cluster {
     await this.waitUntilHealthy();
   }
 
+  /** Keeps the classic queue `name` on its home node alone, once it is declared. */
+  async keepOneCopy(name: string, vhost = "%2F") {
+    const definition = { "ha-mode": "exactly", "ha-params": 1 };
+    await this.api("PUT", `policies/${vhost}/${name}`, { pattern: `^${name}$`, definition });
+  }
+
   /** Waits until no problems remain, except the backlogs and discards of earlier tests. */
   async waitUntilHealthy() {
     const isRelevant = ({ summary }: { summary: string }) =>

@@ -85,6 +85,7 @@ test("a stale row deletes nothing after a classic queue has restarted", async ({
 }) => {
   const node = cluster.nodes[2];
   const args = { "x-queue-leader-locator": "client-local" };
+  await cluster.keepOneCopy("restarted");
   await cluster.api("PUT", "queues/%2F/restarted", { durable: true, arguments: args }, node);
   const send = async (body: string) => {
     amqp.sendToQueue("restarted", Buffer.from(body), { persistent: false });
@@ -193,10 +194,13 @@ test("deleting a virtual host lists its queues, also those that are down", async
   await cluster.api("PUT", "vhosts/doomed", {});
   const queue = { durable: true, arguments: { "x-queue-leader-locator": "client-local" } };
   await cluster.api("PUT", "queues/doomed/up", queue);
+  await cluster.keepOneCopy("down", "doomed");
   await cluster.api("PUT", "queues/doomed/down", queue, cluster.nodes[2]);
   const message = { routing_key: "up", properties: {}, payload: "job", payload_encoding: "string" };
   await cluster.api("POST", "exchanges/doomed/amq.default/publish", message);
   await cluster.nodes[2].kill();
+  await ui.open("queues/doomed/up");
+  await expect(ui.main.getByText("2 of 3", { exact: true })).toBeVisible();
 
   await ui.open("vhosts/doomed");
   await ui.click("Delete");

@@ -58,6 +58,7 @@ test("an alarm is reported, and moves wait until it clears", async ({
 }) => {
   const node = cluster.nodes[2];
   await amqp.assertQueue("waiting");
+  await cluster.keepOneCopy("target");
   // An alarm holds only the queues of its node, and a queue is placed where it is declared.
   const connection = await connect(`amqp://127.0.0.1:${node.ports.amqp}`);
   await (await connection.createChannel()).assertQueue("target");

@@ -279,7 +279,7 @@ def errors(connection):
 
 
 def negotiation(_):
-    small = connect(frame_max=4096 if IS_LEVERET else 8192, channel_max=10, heartbeat=5)
+    small = connect(frame_max=8192, channel_max=10, heartbeat=5)
     channel = small.channel()
     name = channel.queue_declare("", exclusive=True).method.queue
     channel.basic_publish("", name, b"x" * 100000)
