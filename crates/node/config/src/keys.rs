@@ -423,8 +423,8 @@ settings! {
         log_reserve_segments: u32 = 2, count(0, 64);
         /// Maximum delay before consumer acknowledgements are synced to disk (fdatasync). After a
         /// power failure, messages acknowledged within this time may be redelivered. Publishes
-        /// are synced without this delay. Quorum queues also wait up to this long to replicate an
-        /// acknowledgement together with a publish.
+        /// are synced without this delay. Replicated queues also wait this long to replicate an
+        /// acknowledgement together with a publish, and up to ten times as long while commits are slow.
         sync_delay: Duration = "20ms", millis(0, 1000);
         /// Maximum delay before consumer acknowledgements are written to the journal file. Once
         /// written, they survive a process crash. Publishes without confirms to classic queues wait

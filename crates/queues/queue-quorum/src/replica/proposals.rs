@@ -20,6 +20,9 @@ use crate::state_machine::QueueStateMachine;
 const MAX_IN_FLIGHT_ENTRIES: usize = 2;
 /// Delay before an entry that the Raft host did not accept is proposed again.
 const RETRY_DELAY: Millis = Millis(5);
+/// Acknowledgements may wait for as long as this many commits take, up to a multiple of their delay.
+const DEFERRED_ROUNDS: u32 = 3;
+const MAX_DELAY_FACTOR: u64 = 10;
 
 /// The queue's settings on their way from the metadata into the log.
 #[derive(Debug, Default)]
@@ -192,14 +195,21 @@ impl Proposals {
         }
         let entry = self.rejected.take().or_else(|| {
             self.internal.extend(last_command());
-            let is_busy = !self.in_flight.is_empty();
+            let (is_busy, delay) = (!self.in_flight.is_empty(), self.deferral_delay());
             let is_due = self.has_internal()
                 || !(self.batches.is_empty()
-                    || self.deferral.try_defer(machine, is_busy, now, self.ack_delay));
+                    || self.deferral.try_defer(machine, is_busy, now, delay));
             is_due.then(|| self.build_entry(machine.version(), now))
         })?;
         self.in_flight.push_back(Instant::now());
         Some(entry)
+    }
+
+    /// On a busy node, a publisher's next message takes longer than `ack_delay`. Acknowledgements would
+    /// then get entries of their own, and make the node busier still.
+    fn deferral_delay(&self) -> Millis {
+        let rounds = Millis::from(self.commit_latency.unwrap_or_default() * DEFERRED_ROUNDS);
+        rounds.clamp(self.ack_delay, Millis(self.ack_delay.0 * MAX_DELAY_FACTOR))
     }
 
     fn build_entry(&mut self, version: u8, now: Timestamp) -> Bytes {
@@ -262,6 +272,17 @@ impl Proposals {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn acknowledgements_wait_longer_while_commits_are_slow() {
+        for (ack_delay, latency, expected) in
+            [(20, 1, 20), (20, 30, 90), (20, 5000, 200), (0, 30, 0)]
+        {
+            let mut proposals = Proposals::new(10, Millis(ack_delay));
+            proposals.commit_latency = Some(Duration::from_millis(latency));
+            assert_eq!(proposals.deferral_delay(), Millis(expected));
+        }
+    }
 
     #[test]
     fn large_message_gets_an_entry_of_its_own() {
