@@ -281,7 +281,7 @@ impl Client {
             request = request.header("authorization", format!("Basic {credentials}"));
         }
         for (name, value) in headers {
-            request = request.header(*name, *value);
+            request = request.header(*name, value.as_bytes());
         }
         let request = request
             .body(body)

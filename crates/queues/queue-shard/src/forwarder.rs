@@ -195,8 +195,18 @@ struct Fanout {
     /// Sorted; includes the targets that have already given a final result.
     targets: Vec<QueueId>,
     unsettled: usize,
-    /// Whether a target has refused the letter, which is set aside once the others have answered.
-    is_refused: bool,
+    /// The targets that have refused the letter, which is set aside once the others have answered.
+    refused_by: Vec<QueueId>,
+}
+
+impl Fanout {
+    fn is_refused(&self) -> bool {
+        !self.refused_by.is_empty()
+    }
+
+    fn unrefused_targets(&self) -> Vec<QueueId> {
+        self.targets.iter().copied().filter(|it| !self.refused_by.contains(it)).collect()
+    }
 }
 
 /// The state of one call to [`Forwarder::send`].
@@ -225,6 +235,8 @@ pub struct Forwarder {
     unrouted: VecDeque<PendingLetter>,
     lanes: BTreeMap<QueueId, Lane>,
     fanouts: BTreeMap<Seq, Fanout>,
+    /// For each fan-out that is now bound for the store, the targets that have accepted it.
+    redirected: BTreeMap<Seq, Vec<QueueId>>,
     /// The final results for `fanouts` that are not in `progress` yet. While all targets keep up,
     /// the other results follow at once, so recording these would only cost log entries.
     unreported: BTreeSet<(Seq, QueueId)>,
@@ -283,9 +295,8 @@ impl Forwarder {
 
     /// For each letter that still waits for some of its targets, the others in ascending order.
     pub fn confirmed_targets(&self) -> BTreeMap<Seq, Vec<QueueId>> {
-        let accepted = self.fanouts.iter().filter(|(_, fanout)| !fanout.is_refused);
-        let mut confirmed: BTreeMap<Seq, Vec<QueueId>> =
-            accepted.map(|(seq, fanout)| (*seq, fanout.targets.clone())).collect();
+        let mut confirmed = self.redirected.clone();
+        confirmed.extend(self.fanouts.iter().map(|(seq, it)| (*seq, it.unrefused_targets())));
         for (target, lane) in &self.lanes {
             for seq in lane.seqs() {
                 confirmed.entry(seq).and_modify(|targets| targets.retain(|it| it != target));
@@ -378,7 +389,7 @@ impl Forwarder {
             self.record_drop(cx, source, DiscardReason::DeadLetterRefused, message);
         }
         if let Some(fanout) = self.fanouts.get_mut(&seq) {
-            fanout.is_refused |= is_refused;
+            fanout.refused_by.extend(is_refused.then_some(target));
             if fanout.unsettled > 1 {
                 fanout.unsettled -= 1;
                 // The next leader must see the refusal for itself.
@@ -387,7 +398,7 @@ impl Forwarder {
                 }
                 return;
             }
-            is_refused = fanout.is_refused;
+            is_refused = fanout.is_refused();
         }
         if is_refused {
             let letter = self.redirect(letter, Reason::DeadLetterRefused);
@@ -649,10 +660,10 @@ impl Forwarder {
             if !fanout.targets.is_empty() {
                 self.fanouts.insert(letter.seq, fanout);
             }
-        } else if !fanout.targets.is_empty() && !fanout.is_refused {
+        } else if !fanout.targets.is_empty() && !fanout.is_refused() {
             self.finish(letter.seq);
         } else if source.sets_aside(cx) {
-            let reason = source.reason_to_set_aside(letter.cause, routed, fanout.is_refused);
+            let reason = source.reason_to_set_aside(letter.cause, routed, fanout.is_refused());
             let letter = self.redirect(letter, reason);
             self.unrouted.push_front(letter);
         } else {
@@ -668,6 +679,7 @@ impl Forwarder {
 
     fn finish(&mut self, seq: Seq) {
         self.fanouts.remove(&seq);
+        self.redirected.remove(&seq);
         self.unreported
             .extract_if((seq, QueueId(0))..=(seq, QueueId(u64::MAX)), |_| true)
             .for_each(drop);
@@ -687,6 +699,7 @@ impl Forwarder {
             letters.retain(|letter| !seqs.contains(&letter.seq));
         }
         self.fanouts.retain(|seq, _| !removed.contains(seq));
+        self.redirected.retain(|seq, _| !removed.contains(seq));
         self.unreported.retain(|(seq, _)| !removed.contains(seq));
         self.missing_bodies.retain(|seq| !removed.contains(seq));
         removed

@@ -394,7 +394,7 @@ fn respond_with_channels(cx: &RequestContext, items: &[ChannelInfo]) -> ApiResul
 
 /// Names are unique only within a node, because clients on different hosts can use loopback.
 async fn close_on_its_node(cx: &RequestContext, connection: &ConnectionInfo) -> ApiResult<()> {
-    let reason = cx.headers.get("x-reason").and_then(|value| value.to_str().ok());
+    let reason = cx.headers.get("x-reason").and_then(|value| str::from_utf8(value.as_bytes()).ok());
     let reason = reason.unwrap_or(DEFAULT_CLOSE_REASON).to_owned();
     let node = resolve_node(cx, &connection.node)?;
     cx.node.call(node, CloseConnection { name: connection.name.clone(), reason }).await?;

@@ -174,8 +174,8 @@ impl Queue {
         self.recall(effects);
         let count = self.ahead_count();
         let Some(ahead) = self.ahead.as_mut().filter(|it| !it.is_overdue) else { return 0 };
-        let is_first = std::mem::replace(&mut ahead.purged_up_to, self.last_seq).is_none();
-        if is_first { count } else { 0 }
+        (ahead.purged_up_to, ahead.is_overdue) = (self.last_seq, true);
+        count
     }
 
     /// Completes a purge for a consumer that is detached without an answer to its recall.

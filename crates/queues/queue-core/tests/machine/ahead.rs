@@ -75,7 +75,7 @@ fn whatever_should_precede_the_held_messages_recalls_them() {
 fn a_purge_removes_the_held_messages_when_they_return() {
     let mut fixture = running(quorum());
     assert_eq!(fixture.apply(Command::Purge), [RECALL, release(5, 6)]);
-    assert_eq!(fixture.reply, Reply::Count(5));
+    assert_eq!((fixture.reply, fixture.queue.ahead_count()), (Reply::Count(5), 0));
     fixture.publish();
     assert_eq!(take_back(&mut fixture, &[1]), [release(2, 4)]);
     assert_eq!(fixture.ready_order(), [7]);

@@ -64,7 +64,9 @@ impl SourceQueue<'_> {
 impl Forwarder {
     /// Ends the forwarding of a letter to its own targets, and returns it for routing to the store.
     pub(super) fn redirect(&mut self, letter: PendingLetter, reason: Reason) -> PendingLetter {
-        self.fanouts.remove(&letter.seq);
+        if let Some(fanout) = self.fanouts.remove(&letter.seq) {
+            self.redirected.insert(letter.seq, fanout.unrefused_targets());
+        }
         PendingLetter { set_aside: Some(reason), ..letter }
     }
 

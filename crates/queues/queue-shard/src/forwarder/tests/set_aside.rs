@@ -75,6 +75,24 @@ fn a_letter_that_any_target_refuses_is_set_aside_once() {
 }
 
 #[test]
+fn only_the_targets_that_have_accepted_a_letter_count_as_confirmed() {
+    for last_answer in [None, Some(true)] {
+        let mut fixture = Fixture::guarded(Safeguards::default());
+        let (store, [a, b, c]) =
+            (fixture.declare_store(), ["a", "b", "c"].map(|it| fixture.declare(it)));
+        fixture.expire(1, 1);
+        for (target, answer) in [(a, Some(true)), (b, Some(false)), (c, last_answer)] {
+            fixture.serve(target, answer);
+        }
+        let expected = if last_answer.is_some() { vec![a, c] } else { vec![a] };
+        assert_eq!(fixture.forwarder.confirmed_targets(), [(Seq(1), expected)].into());
+        fixture.serve(c, Some(true));
+        fixture.serve(store, Some(true));
+        assert!(last_answer.is_none() || fixture.forwarder.confirmed_targets().is_empty());
+    }
+}
+
+#[test]
 fn a_new_leader_does_not_take_a_refusal_for_a_delivery() {
     let mut fixture = Fixture::guarded(Safeguards::default());
     let (store, [a, b]) = (fixture.declare_store(), ["a", "b"].map(|it| fixture.declare(it)));
