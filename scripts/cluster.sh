@@ -21,10 +21,10 @@ b     127.0.0.1:5673  http://127.0.0.1:15673/
 c     127.0.0.1:5674  http://127.0.0.1:15674/
 
 To try a failure, type a command here, and watch Nodes and Queues in another node's console:
-  kill c    Kill node c. The quorum queues that it led elect new leaders.
+  kill c    Kill node c. The queues that it led elect new leaders.
   start c   Start it again. It catches up with the other nodes.
   wipe c    Kill it, delete its data and start it. The other nodes restore its replicas.
-  alarm c   Raise its disk alarm, which blocks publishes to its classic queues.
+  alarm c   Raise its disk alarm, which blocks publishes to the queues that only it stores.
   clear c   Reload its configuration, which ends that alarm.
 Ctrl-C stops all nodes.
 
