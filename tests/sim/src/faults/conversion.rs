@@ -36,7 +36,9 @@ pub(crate) async fn await_copies(operator: &Operator, name: &str) {
         loop {
             if let Ok(plan) = http::get(node, &plan_path).await {
                 let members = plan["members"].as_array().into_iter().flatten();
-                let voters = members.filter(|member| member["state"] != "learner").count();
+                let voters = members
+                    .filter(|it| it["state"] != "learner" && it["state"] != "unstarted")
+                    .count();
                 assert!(voters != 2, "{name} depends on both of two members: {plan}");
             }
             let queue = http::get(node, &path).await?;
