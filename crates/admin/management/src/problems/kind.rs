@@ -414,8 +414,8 @@ impl ProblemKind {
                 Warning,
                 Queue,
                 "A member is lost in",
-                "Replace the member with add_member, or remove it with delete_member, unless the \
-                 reconciler plans to do so.",
+                "Reconciliation replaces the member. If its plan does not, use add_member or \
+                 delete_member.",
                 RECONCILE_PLAN,
             ),
             Self::QueueMemberDamaged => (
