@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 use super::minority::Failure;
 use crate::client::amqp::Client;
 use crate::client::http;
-use crate::entropy::{pick, sleep_up_to};
+use crate::entropy::{one_in, pick, sleep_up_to};
 use crate::operator::{Operator, eventually, node_name};
 use crate::world::{self, host};
 
@@ -45,15 +45,20 @@ pub(super) async fn fail_auto_delete_queue(operator: &Operator) -> bool {
     consumer.ack(tag).await.expect("failed to acknowledge");
     consumer.count(name).await.expect("failed to count");
 
-    // The leader fails between the departure of the last consumer and the deletion.
+    // The consumer leaves with its node, or the leader fails before it has deleted the queue.
     let status = eventually("find the leader", async || http::get(node, path).await).await;
-    let leader = operator.nodes().into_iter().find(|it| status["leader"] == node_name(*it));
-    consumer.close_channel().await.expect("failed to close a channel");
-    if let Some(leader) = leader.filter(|leader| *leader != node) {
+    let mut failed = operator.nodes().into_iter().find(|it| status["leader"] == node_name(*it));
+    if one_in(2) {
+        failed = Some(node);
+    } else {
+        consumer.close_channel().await.expect("failed to close a channel");
+        failed = failed.filter(|leader| *leader != node);
+    }
+    if let Some(failed) = failed {
         sleep_up_to(pick(&[10, 60])).await;
-        host(leader).kill().await;
+        host(failed).kill().await;
         sleep_up_to(4000).await;
-        operator.start(leader);
+        operator.start(failed);
     }
     eventually("delete a queue whose last consumer has left", async || {
         let error = http::get(node, path).await.err();
