@@ -20,7 +20,7 @@ QUORUM = {"x-queue-type": "quorum"}
 DEAD_LETTERING = {**QUORUM, "x-dead-letter-exchange": "dead-letters"}
 FAIR = {**QUORUM, "x-group-by": "header:company", "x-group-mode": "fair", "x-group-concurrency": 2}
 # Name, arguments, and the exchange and keys to bind.
-QUEUES = [
+QUEUES: list[tuple[str, dict[str, Any], str, list[str]]] = [
     ("orders.fulfilment", QUORUM, "shop", ["order.created.*"]),
     ("payments.capture", DEAD_LETTERING, "shop", ["payment.*"]),
     ("payments.dead", QUORUM, "dead-letters", ["#"]),
@@ -127,6 +127,7 @@ def consume(
     def handle(
         _channel: object, delivery: pika.spec.Basic.Deliver, _properties: object, body: bytes
     ) -> None:
+        assert delivery.delivery_tag is not None
         time.sleep(seconds_each)
         # A common mistake: the message is requeued, although it can never be processed.
         if not body.startswith(b"{"):
