@@ -76,19 +76,17 @@ fn a_letter_that_any_target_refuses_is_set_aside_once() {
 
 #[test]
 fn only_the_targets_that_have_accepted_a_letter_count_as_confirmed() {
-    for last_answer in [None, Some(true)] {
+    for answers in [[Some(true), None], [Some(true), Some(false)], [Some(false), None]] {
         let mut fixture = Fixture::guarded(Safeguards::default());
-        let (store, [a, b, c]) =
-            (fixture.declare_store(), ["a", "b", "c"].map(|it| fixture.declare(it)));
+        let (store, [a, b]) = (fixture.declare_store(), ["a", "b"].map(|it| fixture.declare(it)));
         fixture.expire(1, 1);
-        for (target, answer) in [(a, Some(true)), (b, Some(false)), (c, last_answer)] {
-            fixture.serve(target, answer);
-        }
-        let expected = if last_answer.is_some() { vec![a, c] } else { vec![a] };
-        assert_eq!(fixture.forwarder.confirmed_targets(), [(Seq(1), expected)].into());
-        fixture.serve(c, Some(true));
+        fixture.serve(a, answers[0]);
+        fixture.serve(b, answers[1]);
+        let expected = (answers[0] == Some(true)).then(|| (Seq(1), vec![a]));
+        assert_eq!(fixture.forwarder.confirmed_targets(), expected.into_iter().collect());
+        fixture.serve(b, Some(true));
         fixture.serve(store, Some(true));
-        assert!(last_answer.is_none() || fixture.forwarder.confirmed_targets().is_empty());
+        assert!(fixture.forwarder.confirmed_targets().is_empty());
     }
 }
 
