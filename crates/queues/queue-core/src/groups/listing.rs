@@ -50,7 +50,9 @@ impl Groups {
                 GroupSelection::Parked => self.parked.get(id).map(|_| group.busy_since)?,
                 GroupSelection::One(wanted) => (*id == wanted).then_some(None)?,
             };
-            (size > 0).then_some((since, Reverse(size), *id))
+            // Several groups can be parked within one millisecond.
+            let parked = self.parked.get(id).filter(|_| selection == GroupSelection::Parked);
+            (size > 0).then_some((since, parked.copied(), Reverse(size), *id))
         };
         let mut ranked: Vec<_> = self.table.iter().filter_map(rank).collect();
         if ranked.len() > limit {

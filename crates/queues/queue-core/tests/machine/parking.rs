@@ -51,6 +51,17 @@ fn a_message_at_its_limit_stops_its_group_and_no_other() {
 }
 
 #[test]
+fn groups_that_were_parked_in_the_same_millisecond_are_listed_in_queue_order() {
+    let mut fixture = Fixture::new(parking(u32::MAX));
+    fixture.publish_keys(&[8, 7, 7]);
+    fixture.consume_prefetch(1, 1);
+    fixture.settle(1, 1, Outcome::Retry);
+    fixture.settle(1, 2, Outcome::Retry);
+    let groups = fixture.queue.list_groups(GroupSelection::Parked, 9);
+    assert!(groups.iter().map(|group| group.id).eq([GroupId(8), GroupId(7)]), "{groups:?}");
+}
+
+#[test]
 fn parked_messages_do_not_count_as_waiting_retries() {
     let mut fixture = Fixture::new(parking(u32::MAX));
     fixture.consume_prefetch(1, 1);
