@@ -19,7 +19,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use amq_protocol_types::AMQPValue;
-use client_api::request::{Outcome, QueueDeclare, Reply, Request};
+use client_api::request::{Event, Outcome, Publish, QueueDeclare, Reply, Request};
+use client_api::session::ClientSession as _;
 use cluster::METADATA_GROUP;
 use fixture::{Fixture, queue, until, with_argument};
 use gateway::deletion::delete_command;
@@ -166,6 +167,25 @@ async fn declare_during_delete_creates_new_queue() {
 }
 
 #[tokio::test]
+async fn publish_is_confirmed_if_its_queue_is_deleted_after_the_checks() {
+    let fixture = Fixture::start().await;
+    let mut client = fixture.client().await;
+    client.declare(queue("q")).await;
+    let message = model::message::Message::from_parts("", "q", &[0, 0], b"x");
+    let publish =
+        Publish { channel: 1, confirm: Some(1), mandatory: false, message, options: None };
+    assert!(client.gateway.can_publish_at_once(&publish));
+    let node = &fixture.running.node;
+    let delete = delete_command(node.router.state().queue("/", "q").unwrap(), None);
+    assert!(node.metadata_store.submit(delete).await.unwrap().deleted);
+
+    client.gateway.publish(publish).unwrap();
+    client.gateway.end_of_batch();
+    let events = client.mailbox().recv().await;
+    assert!(matches!(events.iter().find_map(Event::confirm), Some((1, None))), "{events:?}");
+}
+
+#[tokio::test]
 async fn queue_being_deleted_is_not_found() {
     let fixture = Fixture::start().await;
     let mut client = fixture.client().await;
@@ -183,7 +203,7 @@ async fn queue_being_deleted_is_not_found() {
         Request::QueuePurge { channel: 1, queue: "q".into() },
         Request::Get { channel: 1, queue: "q".into(), no_ack: true, max_bytes: u64::MAX },
     ] {
-        match client_api::session::ClientSession::call(&mut client.gateway, request).await {
+        match client.gateway.call(request).await {
             Reply::Refused(error) => {
                 assert_eq!((error.code, error.text.as_str()), (404, "no queue 'q' in vhost '/'"));
             }

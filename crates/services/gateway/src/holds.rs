@@ -119,6 +119,7 @@ impl Gateway {
     async fn find_targets(&mut self, publish: &Publish) -> Result<Vec<Target>, Error> {
         let (mut mode, copied_bytes) = (ConfirmMode::DryRun(Vec::new()), self.outbox.copied_bytes);
         let remote_access = self.authorize_remotely(&publish.message).await?;
+        self.refresh_for_publish();
         self.handle_publish(publish.clone(), remote_access.as_ref(), &mut mode)?;
         self.outbox.copied_bytes = copied_bytes;
         Ok(if let ConfirmMode::DryRun(targets) = mode { targets } else { Vec::new() })

@@ -383,7 +383,7 @@ impl ClientSession for Gateway {
     }
 
     fn can_publish_at_once(&mut self, publish: &Publish) -> bool {
-        self.check_lease()
+        self.refresh_for_publish()
             && !publish.is_retained()
             && !self.lacks_store(publish, publish.confirm.is_some())
             && !self.has_remote_permissions()

@@ -157,7 +157,18 @@ impl Gateway {
         self.handle_publish(publish, remote_access.as_ref(), mode)
     }
 
-    /// Validates, routes and stages a message. Nacks and returns reach the client later as events.
+    /// Takes the snapshot by which the next publish is routed, and returns whether it is current.
+    /// Checks and routing must share it: with a later one, the message could need a store.
+    #[inline]
+    pub(super) fn refresh_for_publish(&mut self) -> bool {
+        let has_lease = self.check_lease();
+        self.refresh_metadata();
+        has_lease
+    }
+
+    /// Validates, routes and stages a message, directly after [`Self::refresh_for_publish`]. Nacks and
+    /// returns reach the client later as events.
+    ///
     /// `remote_access` holds the decisions of the HTTP backend, from [`Self::authorize_remotely`].
     /// With `None`, the permissions of the session apply.
     ///
@@ -170,10 +181,9 @@ impl Gateway {
         mode: &mut ConfirmMode,
     ) -> Result<(), Error> {
         tracing::trace!(target: "message_path", "route");
-        if !self.check_lease() {
+        if !self.batch_has_lease {
             return Err(self.outdated_error());
         }
-        self.refresh_metadata();
         if self.kind != Kind::Admin {
             self.meters.count_publisher(&self.cx, publish.channel);
         }

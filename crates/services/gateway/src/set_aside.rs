@@ -34,23 +34,24 @@ impl GatewayContext {
 impl Gateway {
     /// Whether `publish` would be set aside, but its virtual host has no store yet.
     #[inline]
-    pub(crate) fn lacks_store(&mut self, publish: &Publish, is_confirmed: bool) -> bool {
-        if !is_confirmed || !publish.message.raw_route().0.is_empty() {
-            return false;
-        }
-        self.refresh_metadata();
-        !self.routing.is_cached(&publish.message)
+    pub(crate) fn lacks_store(&self, publish: &Publish, is_confirmed: bool) -> bool {
+        is_confirmed
+            && publish.message.raw_route().0.is_empty()
+            && !self.routing.is_cached(&publish.message)
             && self.reason_to_set_aside(publish).is_some()
             && self.store().is_none()
     }
 
-    /// Declares the store if `publish` needs it. After a failure, the publish is nacked.
+    /// Like [`Self::refresh_for_publish`], and declares the store if `publish` needs it. After a
+    /// failure, the publish is nacked.
     pub(crate) async fn prepare_store(&mut self, publish: &Publish, mode: &ConfirmMode) {
-        if self.lacks_store(publish, mode.is_confirmed(publish))
+        if self.refresh_for_publish()
+            && self.lacks_store(publish, mode.is_confirmed(publish))
             && let Some(session) = self.phase.as_open()
             && session.authorize_publish(publish).await.is_ok()
         {
             drop(self.cx.declare_store(&session.vhost).await);
+            self.refresh_metadata();
         }
     }
 

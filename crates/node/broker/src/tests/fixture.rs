@@ -155,8 +155,17 @@ impl Client {
         let message = Message::from_parts("", queue, &properties.encode(), body);
         let publish =
             Publish { channel: 1, confirm: None, mandatory: false, message, options: None };
-        self.gateway.publish(publish).expect("the publish is accepted");
+        self.try_publish(publish).expect("the publish is accepted");
         self.gateway.end_of_batch();
+    }
+
+    /// Unlike a connection, this ignores holds.
+    pub(super) fn try_publish(
+        &mut self,
+        publish: Publish,
+    ) -> Result<(), client_api::request::Error> {
+        self.gateway.can_publish_at_once(&publish);
+        self.gateway.publish(publish)
     }
 
     pub(super) async fn consume(&mut self, queue: &str, no_ack: bool, prefetch: u16) -> ConsumerId {

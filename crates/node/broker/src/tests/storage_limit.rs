@@ -44,7 +44,7 @@ async fn headers_count_until_their_message_is_acknowledged() {
         declare.arguments.insert("x-queue-type".into(), AMQPValue::LongString(kind.into()));
         client.declare(declare).await;
         let header = AMQPValue::LongString("x".repeat(60_000).into());
-        client.gateway.publish(publish("large", header, b"")).unwrap();
+        client.try_publish(publish("large", header, b"")).unwrap();
         let delivery = client.get("q").await.expect("the message is stored");
         let node = &fixture.running.node;
         // The headers in a Raft log count once the log is compacted, as it is during a disk alarm.
@@ -69,7 +69,7 @@ async fn a_fan_out_that_exceeds_the_limit_is_refused() {
     for (others, is_accepted) in [(&["a", "b"][..], false), (&["a"], true)] {
         let keys: Vec<_> = others.iter().map(|key| AMQPValue::LongString((*key).into())).collect();
         let publish = publish("CC", AMQPValue::FieldArray(keys.into()), &vec![0; 5 << 20]);
-        assert_eq!(client.gateway.publish(publish).is_ok(), is_accepted);
+        assert_eq!(client.try_publish(publish).is_ok(), is_accepted);
     }
 }
 
