@@ -1,5 +1,6 @@
 //! The rules about durable queues that have, or had, only one copy.
 
+use admin_api::view::queue::QueueStats;
 use metadata::copies::MIN_GROUP_SIZE;
 use metadata::objects::queue::Queue;
 use metadata::state::State;
@@ -38,4 +39,28 @@ fn explain_single_copy(state: &State, queue: &Queue, target: u64) -> Option<&'st
              running nodes with disk space for it.",
         ),
     }
+}
+
+/// The cause of an upgrade that is not finalised, with what its conversions will copy.
+pub(super) fn explain_pending_upgrade(facts: &Facts) -> String {
+    let cause = "Every node runs a newer release, whose features are not enabled yet.";
+    let can_convert = facts.state.storing_node_count() >= MIN_GROUP_SIZE;
+    let converted = facts.queues.iter().filter(|(queue, target)| {
+        can_convert && *target >= MIN_GROUP_SIZE && facts.state.is_convertible(queue)
+    });
+    let (mut count, mut bytes) = (0_u64, 0);
+    for (queue, target) in converted {
+        let stats = facts.stats.queues.get(&queue.id).map(|info| &info.stats);
+        count += 1;
+        bytes += stats.map_or(0, QueueStats::message_bytes) * (target - 1);
+    }
+    if count == 0 {
+        return cause.to_owned();
+    }
+    let (queues, mebibytes) =
+        (if count == 1 { "queue" } else { "queues" }, bytes.div_ceil(1 << 20));
+    format!(
+        "{cause} Finalising will replicate {count} classic {queues}. The new copies need at least \
+         {mebibytes} MiB of disk space, summed over the nodes."
+    )
 }

@@ -393,7 +393,7 @@ fn check_metadata(facts: &Facts, findings: &mut Findings) {
         return;
     }
     if facts.state.supported_versions().map(|(_, max)| max).min() > Some(facts.state.version()) {
-        let cause = "Every node runs a newer release, whose features are not enabled yet.";
+        let cause = copies::explain_pending_upgrade(facts);
         findings.add(ProblemKind::UpgradeNotFinalised, cause, ProblemExample::default());
     }
     let nodes = facts.stats.nodes.values().filter_map(|info| info.stats.as_ref());

@@ -20,6 +20,10 @@ const ALL: [NodeId; 3] = [LOCAL_ID, B, C];
 
 /// Registers three nodes. The test decides which peers respond.
 fn setup_cluster() -> TestApi {
+    setup_cluster_of_version(None)
+}
+
+fn setup_cluster_of_version(max_version: Option<u8>) -> TestApi {
     let api = test_api();
     for (id, name) in [(LOCAL_ID, "test"), (B, "b"), (C, "c")] {
         let put = PutNode {
@@ -31,7 +35,7 @@ fn setup_cluster() -> TestApi {
             boot_nonces: Vec::new(),
             boot_ends: Vec::new(),
             zone: None,
-            max_version: None,
+            max_version,
         };
         api.node.apply(Command::PutNode(put)).unwrap();
     }
@@ -102,6 +106,23 @@ async fn unfinished_restore_is_a_problem() {
     let marker = GlobalParameter { name: RESTORE_PARAMETER.into(), value: json!("run") };
     api.node.apply(Command::PutGlobalParameter(marker)).unwrap();
     assert_eq!(kinds(&problems(&api).await), ["restore_unfinished"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn pending_upgrade_says_how_much_its_conversions_will_copy() {
+    let api = setup_cluster_of_version(Some(model::version::V2));
+    api.node.declare_replicated_queue("classic", "q", &[]);
+    let message = json!({
+        "routing_key": "q", "properties": {}, "payload": "x".repeat(600 << 10),
+        "payload_encoding": "string",
+    });
+    assert_eq!(api.post("exchanges/%2F/amq.default/publish", message).await.status, 200);
+    api.node.add_node("leveret@b", peer_report(B, &[]));
+    api.node.add_node("leveret@c", peer_report(C, &[]));
+    let list = problems(&api).await;
+    assert_eq!(kinds(&list), ["upgrade_not_finalised", "queue_unreplicated"]);
+    let cause = list[0]["cause"].as_str().unwrap();
+    assert!(cause.contains("1 classic queue. The new copies need at least 2 MiB"), "{cause}");
 }
 
 #[tokio::test(start_paused = true)]
