@@ -1,6 +1,8 @@
 //! Spawns tasks on the node's runtime. An [`Env`](env::Env) can wrap them.
 
 use std::cell::OnceCell;
+use std::pin::pin;
+use std::task::{Context, Waker};
 
 use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
@@ -57,6 +59,14 @@ where
         }
         None => node_runtime().spawn_blocking(work),
     }
+}
+
+/// Wakes `waker` once this worker has run its ready tasks, or some dozens of them, so that their work
+/// shares the wake-up. Outside a worker, it wakes at once.
+pub fn wake_after_ready_tasks(waker: &Waker) {
+    // Yielding is the only way to put a waker on the scheduler's deferred list.
+    let yielded = pin!(tokio::task::yield_now()).poll(&mut Context::from_waker(waker));
+    debug_assert!(yielded.is_pending());
 }
 
 /// Aborts a task when dropped. The task's [`JoinHandle`] can be awaited or dropped independently.

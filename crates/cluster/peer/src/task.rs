@@ -27,6 +27,9 @@ use crate::responder::Responder;
 use crate::shared::{Shared, SharedPeerState};
 use crate::tls::is_integrity_failure;
 
+/// This much is worth a write of its own.
+const MAX_GATHERED_BYTES: usize = 16 << 10;
+
 /// Reads Tokio's clock, which also drives the timers.
 fn now() -> Instant {
     tokio::time::Instant::now().into_std()
@@ -150,7 +153,7 @@ impl PeerTask {
                     self.timer_deadline = None;
                     self.step(Event::Tick, None);
                 }
-                Wakeup::FramesQueued => {}
+                Wakeup::FramesQueued => self.gather_frames().await,
             }
             // Retry paused input: the link may be up now, or responses may have been written.
             if self.inbound.as_ref().is_some_and(|connection| connection.read_paused) {
@@ -161,6 +164,15 @@ impl PeerTask {
         self.state.lock().up = None;
     }
 
+    /// Lets the tasks that are ready add their frames, so that busy queues share a write, and the peer a
+    /// wake-up. On an idle node, this returns at once.
+    async fn gather_frames(&mut self) {
+        let connections = self.outbound.iter().chain(&self.inbound);
+        if connections.map(|it| it.outbox.unwritten_bytes()).sum::<usize>() < MAX_GATHERED_BYTES {
+            tokio::task::yield_now().await;
+        }
+    }
+
     async fn wait(&mut self) -> Wakeup {
         let wake_at = self.link.wake_at();
         if self.timer_deadline != Some(wake_at) {
@@ -168,16 +180,23 @@ impl PeerTask {
             self.timer.as_mut().reset(wake_at.into());
         }
         let Self { outbound, inbound, pending_dial, commands, writer_wakeup, timer, .. } = self;
+        let other = async {
+            tokio::select! {
+                command = commands.recv() => Wakeup::Command(command.unwrap_or(Command::Stop)),
+                outcome = poll_fn(|context| match pending_dial {
+                    None => Poll::Pending,
+                    Some(pending_dial) => pending_dial.as_mut().poll(context),
+                }) => Wakeup::DialFinished(outcome),
+                () = timer.as_mut() => Wakeup::Tick,
+                result = drive_io(inbound) => Wakeup::Io(Side::Inbound, result),
+                result = drive_io(outbound) => Wakeup::Io(Side::Outbound, result),
+            }
+        };
+        // Polling a connection would write the new frames at once.
         tokio::select! {
-            command = commands.recv() => Wakeup::Command(command.unwrap_or(Command::Stop)),
-            outcome = poll_fn(|context| match pending_dial {
-                None => Poll::Pending,
-                Some(pending_dial) => pending_dial.as_mut().poll(context),
-            }) => Wakeup::DialFinished(outcome),
-            () = timer.as_mut() => Wakeup::Tick,
-            result = drive_io(inbound) => Wakeup::Io(Side::Inbound, result),
-            result = drive_io(outbound) => Wakeup::Io(Side::Outbound, result),
+            biased;
             () = writer_wakeup.notified() => Wakeup::FramesQueued,
+            wakeup = other => wakeup,
         }
     }
 

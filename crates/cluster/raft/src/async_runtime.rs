@@ -1,5 +1,7 @@
 //! The runtime on which openraft runs.
 
+mod watch;
+
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -26,7 +28,7 @@ impl AsyncRuntime for Runtime {
         <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
     type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
     type Mpsc = Boxed<()>;
-    type Watch = <TokioRuntime as AsyncRuntime>::Watch;
+    type Watch = watch::SmallWatch;
     type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
     type Mutex<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
 

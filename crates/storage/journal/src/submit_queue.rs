@@ -1,11 +1,17 @@
 //! The writer thread's input queue.
 
+use std::sync::Arc;
+use std::task::{Wake, Waker};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-use crate::op::{Lsn, Op};
+use crate::op::{Lsn, Op, PutClass};
 use crate::segment_worker::JobResult;
+
+/// Log puts below this size wait for those of the Raft groups that are about to run. Larger ones gain
+/// more from an early start than from a shared sync.
+const MAX_GATHERED_BYTES: usize = 16 << 10;
 
 /// Passes operations and the segment worker's job results to the writer, and wakes the writer when
 /// needed.
@@ -55,11 +61,12 @@ impl SubmitQueue {
 
     /// Queues operations and returns the LSN of the last operation. With `may_defer`, even puts wait
     /// for `Options::write_delay`.
-    pub(crate) fn submit(&self, ops: Vec<Op>, may_defer: bool) -> Lsn {
-        let (mut urgent, mut bytes) = (false, 0);
+    pub(crate) fn submit(self: &Arc<Self>, ops: Vec<Op>, may_defer: bool) -> Lsn {
+        let (mut urgent, mut has_log_put, mut bytes) = (false, false, 0);
         for op in &ops {
             urgent |= op.is_urgent();
-            if let Op::Put { payload, .. } = op {
+            if let Op::Put { payload, class, .. } = op {
+                has_log_put |= *class == PutClass::Log;
                 let length = payload.len();
                 assert!(length < Op::MAX_PAYLOAD_BYTES, "payload of {length} bytes is too large");
                 bytes += length;
@@ -73,6 +80,11 @@ impl SubmitQueue {
         }
         pending.batches.push(ops);
         pending.bytes += bytes;
+        if has_log_put && !may_defer && bytes < MAX_GATHERED_BYTES {
+            drop(pending);
+            runtime::task::wake_after_ready_tasks(&Waker::from(Arc::clone(self)));
+            return lsn;
+        }
         // The writer was already notified of earlier input. Wake it only if its deadline changes.
         let should_wake = if urgent && !may_defer {
             !std::mem::replace(&mut pending.urgent, true)
@@ -167,5 +179,57 @@ impl SubmitQueue {
         pending.urgent = false;
         pending.deferred_since = None;
         callback(&mut pending)
+    }
+}
+
+/// Starts the write of the gathered log puts, unless the writer has taken them.
+impl Wake for SubmitQueue {
+    fn wake(self: Arc<Self>) {
+        let mut pending = self.pending.lock();
+        if !pending.batches.is_empty() && !std::mem::replace(&mut pending.urgent, true) {
+            drop(pending);
+            self.notify();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use model::id::{KeyspaceId, Seq};
+
+    use super::*;
+    use crate::op::{Payload, RecordMeta};
+
+    fn submit_log_put(queue: &Arc<SubmitQueue>, bytes: usize) {
+        let (meta, payload) = (RecordMeta::default(), Payload::Bytes(vec![0; bytes].into()));
+        let put =
+            Op::Put { keyspace: KeyspaceId(1), seq: Seq(1), class: PutClass::Log, meta, payload };
+        queue.submit(vec![put], false);
+    }
+
+    #[tokio::test]
+    async fn small_log_puts_of_ready_tasks_share_a_wake_up() {
+        let queue = Arc::new(SubmitQueue::default());
+        for _ in 0..10 {
+            let queue = Arc::clone(&queue);
+            tokio::spawn(async move { submit_log_put(&queue, 100) });
+        }
+        queue.task_wakeup.notified().await;
+        let pending = queue.pending.lock();
+        assert_eq!((pending.batches.len(), pending.urgent), (10, true));
+    }
+
+    #[tokio::test]
+    async fn a_large_log_put_does_not_wait() {
+        let queue = Arc::new(SubmitQueue::default());
+        submit_log_put(&queue, MAX_GATHERED_BYTES);
+        assert!(queue.pending.lock().urgent);
+    }
+
+    #[test]
+    fn a_log_put_does_not_wait_outside_a_runtime() {
+        let queue = Arc::new(SubmitQueue::default());
+        submit_log_put(&queue, 100);
+        assert!(queue.pending.lock().urgent);
     }
 }

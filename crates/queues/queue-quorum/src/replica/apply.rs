@@ -4,7 +4,7 @@
 
 use client_api::request::Error;
 use model::cancel::CancelReason;
-use model::id::ConsumerId;
+use model::id::{ConsumerId, Seq};
 use model::sequencing::NodeBoot;
 use queue_core::effect::Effect;
 use queue_shard::body_cache::CachedBody;
@@ -84,7 +84,7 @@ impl Replica {
             Output::Unsubscribed { consumer, previous } => Some((*consumer, (*previous)?)),
             _ => None,
         }));
-        let mut purged_letters = 0;
+        let (mut purged_letters, mut released) = (0, Vec::new());
         for output in outputs.drain(..) {
             match output {
                 Output::Malformed(error) => {
@@ -96,13 +96,13 @@ impl Replica {
                         self.bodies.insert(seq, CachedBody { message, journalled: true });
                     }
                 }
-                Output::Dropped { seq } => self.release(seq, seq),
+                Output::Dropped { seq } => released.push((seq, seq)),
                 Output::Removed(_) | Output::Discarded { .. } | Output::Duplicate(_) => {}
                 Output::Due { seq } => self.push_letter(seq, Cause::Due),
                 Output::DuePurged | Output::Effect(Effect::DeadLettersPurged) => {
                     purged_letters = self.purge_letters(cx, spec);
                 }
-                Output::Effect(effect) => self.execute_effect(cx, spec, effect),
+                Output::Effect(effect) => self.execute_effect(cx, spec, effect, &mut released),
                 Output::Refused { sender, number } => {
                     self.counters.refused += 1;
                     self.push_event(spec.id, sender, QueueEvent::Refused { number });
@@ -159,6 +159,8 @@ impl Replica {
                 }
                 Output::Unsubscribed { consumer, .. } => {
                     self.removed_consumers.remove(&consumer);
+                    // The releases tell which of its queued deliveries need no requeue.
+                    self.release_ranges(std::mem::take(&mut released));
                     self.cancel_outgoing(consumer);
                 }
                 Output::Applied { sender, first, last } => {
@@ -173,10 +175,26 @@ impl Replica {
                 }
             }
         }
+        self.release_ranges(released);
         self.forward_letters(cx, spec);
     }
 
-    fn execute_effect(&mut self, cx: &mut ShardContext, spec: &QueueSpec, effect: Effect) {
+    /// Merges adjacent ranges first, because each release encodes a block of the body index again.
+    fn release_ranges(&mut self, mut ranges: Vec<(Seq, Seq)>) {
+        ranges.sort_unstable();
+        for run in ranges.chunk_by(|(_, last), (first, _)| last.next() == *first) {
+            self.release(run[0].0, run[run.len() - 1].1);
+        }
+    }
+
+    /// Adds the messages to release to `released`.
+    fn execute_effect(
+        &mut self,
+        cx: &mut ShardContext,
+        spec: &QueueSpec,
+        effect: Effect,
+        released: &mut Vec<(Seq, Seq)>,
+    ) {
         let queue = spec.id;
         match effect {
             Effect::Deliver { consumer, seq, redelivered, delivery_count } => {
@@ -187,7 +205,7 @@ impl Replica {
                     self.send(cx, spec, deliver);
                 }
             }
-            Effect::Release { first, last } => self.release(first, last),
+            Effect::Release { first, last } => released.push((first, last)),
             Effect::DeadLetter { seq, reason } => self.push_letter(seq, Cause::DeadLetter(reason)),
             // Message metadata is persisted as part of the replicated state.
             Effect::MetaChanged { .. } => {}
