@@ -61,8 +61,11 @@ pub enum Command {
     /// the consumer, and become ready again unchanged, or are repeated if its prefetch has room for
     /// them. Replies [`Reply::Count`] with their number.
     TakeBack { consumer: ConsumerId, seen: Vec<(Seq, Seq)> },
-    /// `basic.get`. Replies [`Reply::GetOk`], [`Reply::Empty`], [`Reply::SingleActiveConsumer`] or
-    /// [`Reply::Recalling`].
+    /// Recalls the messages that a consumer holds ahead, and replies [`Reply::Recalling`] until they
+    /// are back or overdue. A get, purge or deletion must wait for that, because only the consumer's
+    /// node knows which of them are still ready.
+    Recall,
+    /// `basic.get`. Replies [`Reply::GetOk`], [`Reply::Empty`] or [`Reply::SingleActiveConsumer`].
     /// Unless `no_ack` is set, the message must be settled with `consumer: None`.
     Get {
         /// Settles the message on delivery. The same command emits its `Effect::Release`, so read
@@ -268,7 +271,7 @@ pub enum Reply {
     Empty,
     /// `basic.get` is refused on a quorum queue with `x-single-active-consumer`.
     SingleActiveConsumer,
-    /// The next message is with a consumer that runs ahead. Repeat the command until it is back.
+    /// Some ready messages are with a consumer that runs ahead.
     Recalling,
     /// Number of ready and delayed messages that were purged or deleted.
     Count(u64),

@@ -285,6 +285,7 @@ impl Queue {
             Command::TakeBack { consumer, seen } => {
                 return self.take_back(now, consumer, &seen, effects);
             }
+            Command::Recall => return self.recall_for_client(now, effects),
             Command::Get { no_ack } => return self.get(now, no_ack, effects),
             Command::Acquire { seq } => return self.acquire(now, seq, effects),
             Command::RemoveAcquired { seq } => self.remove_acquired(now, seq, effects),
@@ -725,10 +726,6 @@ impl Queue {
             return Reply::SingleActiveConsumer;
         }
         self.mark_used(now);
-        self.recall(effects);
-        if self.hold_others(now) {
-            return Reply::Recalling;
-        }
         let Some(message) = self.take_next(now, effects) else { return Reply::Empty };
         let (seq, redelivered) = (message.seq, message.delivered);
         self.highest_delivered = self.highest_delivered.max(Some(seq));
@@ -783,7 +780,6 @@ impl Queue {
         let slots: Vec<ConsumerSlot> =
             detach.consumers.iter().filter_map(|id| self.consumers.find(*id)).collect();
         self.put_back_acquired(now, &detach.acquired);
-        self.drop_purged_ahead(&detach.consumers, effects);
         self.requeue_detached(now, &slots, detach, effects);
         self.unsubscribe(now, &slots, effects);
     }

@@ -40,7 +40,6 @@ impl Queue {
 
     pub(super) fn purge(&mut self, effects: &mut Vec<Effect>) -> Reply {
         let count = self.ready.len() + self.delayed.len();
-        let ahead = self.purge_ahead(effects);
         self.on_cleared(Exit::Purged, count, &[Stage::Ready, Stage::Delayed]);
         self.evicted += count;
         if !self.dead_letters.is_empty() {
@@ -62,7 +61,7 @@ impl Queue {
                 release(effects, seq);
             }
         }
-        Reply::Count(count + ahead)
+        Reply::Count(count)
     }
 
     /// Counts the `count` messages in `stages`, which are about to be removed.
@@ -79,7 +78,7 @@ impl Queue {
         if_empty: Option<u64>,
         effects: &mut Vec<Effect>,
     ) -> Reply {
-        let count = self.ready.len() + self.delayed.len() + self.ahead_count();
+        let count = self.ready.len() + self.delayed.len();
         let may_return = !self.acquired.is_empty()
             || (self.settings.safeguards.is_some() && Some(self.unsettled_count) > if_empty);
         if if_empty.is_some() && (count > 0 || may_return || !self.dead_letters.is_empty()) {

@@ -2,7 +2,7 @@
 
 use model::id::{ConsumerId, Seq};
 use model::time::Millis;
-use queue_core::command::{Command, Detach, Outcome, Reply};
+use queue_core::command::{Command, Outcome, Reply};
 use queue_core::effect::Effect;
 use queue_core::queue::Queue;
 use queue_core::settings::Settings;
@@ -59,7 +59,7 @@ fn whatever_should_precede_the_held_messages_recalls_them() {
     let causes: [Cause<'_>; 5] = [
         &|it| it.publish_priority(5),
         &|it| it.consume_prefetch(2, 1),
-        &|it| it.apply(Command::Get { no_ack: false }),
+        &|it| it.apply(Command::Recall),
         &|it| it.configure(Settings { max_length: Some(100), ..settings.clone() }),
         &|it| it.settle(1, 1, Outcome::Return),
     ];
@@ -69,17 +69,6 @@ fn whatever_should_precede_the_held_messages_recalls_them() {
         assert_eq!(fixture.queue.pending_recall(ConsumerId(1)), Some(RECALL));
         assert_eq!(fixture.publish(), [], "cause {index}");
     }
-}
-
-#[test]
-fn a_purge_removes_the_held_messages_when_they_return() {
-    let mut fixture = running(quorum());
-    assert_eq!(fixture.apply(Command::Purge), [RECALL, release(5, 6)]);
-    assert_eq!((fixture.reply, fixture.queue.ahead_count()), (Reply::Count(5), 0));
-    fixture.publish();
-    assert_eq!(take_back(&mut fixture, &[1]), [release(2, 4)]);
-    assert_eq!(fixture.ready_order(), [7]);
-    assert!(fixture.queue.balance().adds_up_to(fixture.queue.present_count()));
 }
 
 #[test]
@@ -109,15 +98,6 @@ fn a_new_consumer_waits_only_briefly_and_then_sees_that_the_messages_are_late() 
 }
 
 #[test]
-fn a_purge_holds_if_the_node_never_answers() {
-    let mut fixture = running(classic());
-    fixture.apply(Command::Purge);
-    let detach = Detach { consumers: [ConsumerId(1)].into(), ..Detach::default() };
-    fixture.apply(Command::Detach(detach.into()));
-    assert_eq!(fixture.ready_order(), [1]);
-}
-
-#[test]
 fn a_short_consumer_timeout_prevents_running_ahead() {
     let mut fixture = Fixture::new(Settings { consumer_timeout: Some(Millis(5000)), ..quorum() });
     fixture.publish_many(3);
@@ -128,9 +108,11 @@ fn a_short_consumer_timeout_prevents_running_ahead() {
 #[test]
 fn a_get_waits_for_the_recalled_messages_and_marks_none() {
     let mut fixture = running(classic());
-    assert_eq!(fixture.apply(Command::Get { no_ack: false }), [RECALL]);
+    assert_eq!(fixture.apply(Command::Recall), [RECALL]);
     assert_eq!(fixture.reply, Reply::Recalling);
     take_back(&mut fixture, &[1]);
+    fixture.apply(Command::Recall);
+    assert_eq!(fixture.reply, Reply::Done);
     fixture.apply(Command::Get { no_ack: false });
     assert!(matches!(fixture.reply, Reply::GetOk { seq: Seq(2), redelivered: false, .. }));
 }
@@ -138,9 +120,10 @@ fn a_get_waits_for_the_recalled_messages_and_marks_none() {
 #[test]
 fn messages_count_as_unsettled_once_their_node_has_ignored_a_recall() {
     let mut fixture = running(classic());
-    fixture.apply(Command::Get { no_ack: false });
+    fixture.apply(Command::Recall);
     fixture.advance(1000);
-    assert_eq!(fixture.queue.ahead_count(), 0);
+    fixture.apply(Command::Recall);
+    assert_eq!((fixture.reply, fixture.queue.ahead_count()), (Reply::Done, 0));
     fixture.apply(Command::Get { no_ack: false });
     assert!(matches!(fixture.reply, Reply::GetOk { seq: Seq(5), .. }));
 }

@@ -493,7 +493,7 @@ impl Model {
                 self.enqueue(incoming)
             }
             Command::EnqueueIfRoom(_) => unreachable!("no scenario moves a message in"),
-            Command::RunAhead { .. } | Command::TakeBack { .. } => {
+            Command::RunAhead { .. } | Command::TakeBack { .. } | Command::Recall => {
                 unreachable!("`ahead` covers them")
             }
             Command::Consume(subscription) => self.consume(subscription),

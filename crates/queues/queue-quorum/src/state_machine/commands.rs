@@ -7,7 +7,7 @@ use model::id::ConsumerId;
 use queue_core::queue::Queue;
 use queue_shard::command::{ConsumeResult, DeleteConditions, DeleteResult, QueueCounts};
 use queue_shard::forwarder::ForwardProgress;
-use queue_shard::rpc::client::retry::Duplicate;
+use queue_shard::rpc::client::retry::{Duplicate, PURGED};
 use queue_shard::rpc::command::{ConsumerSpec, PublishedMessage, QueueCommand};
 use queue_shard::rpc::response::Reply;
 use queue_shard::settings::TypeSettings;
@@ -21,6 +21,12 @@ impl QueueStateMachine {
         let (sender, start) = (cx.sender, cx.outputs.len());
         match command {
             QueueCommand::Publish(publish) => self.publish(cx, publish),
+            QueueCommand::Get { .. } | QueueCommand::Purge | QueueCommand::Delete(_)
+                if self.store.recall(cx) =>
+            {
+                self.record_refusal(cx);
+                cx.reply(Reply::Recalling);
+            }
             QueueCommand::Detach { connection, mut detach } => {
                 // If the sender's grace period ended, another connection may have taken these
                 // messages since.
@@ -122,6 +128,8 @@ impl QueueStateMachine {
             }
             Duplicate::Publish if self.is_deleted => cx.reply(Reply::Stopped),
             Duplicate::Publish | Duplicate::Silent => {}
+            Duplicate::Purge if was_refused => cx.reply(Reply::Recalling),
+            Duplicate::Purge => cx.reply(PURGED),
             Duplicate::Reply(reply) => cx.reply(reply),
             Duplicate::Attach { consumers, received } => self.attach(cx, consumers, &received),
             Duplicate::Consume(_) if self.is_deleted => {

@@ -207,8 +207,6 @@ impl QueueStore {
                 cx.outputs.push(Output::GetDelivery(get));
             }
             CoreReply::SingleActiveConsumer => cx.reply(Reply::SingleActive),
-            // The client repeats a get whose reply is lost.
-            CoreReply::Recalling => cx.reply(Reply::Lost),
             _ => {
                 stats.gets_empty += 1;
                 cx.reply(Reply::Empty);
@@ -321,6 +319,11 @@ impl MessageStore for QueueStore {
         if let CoreReply::Count(count) = self.run(cx, command) {
             cx.reply(Reply::Purged(count));
         }
+    }
+
+    fn recall(&mut self, cx: &mut Context<'_>) -> bool {
+        // Any command can dispatch messages, which the members of an older release would not repeat.
+        self.queue.ahead().is_some() && self.run(cx, Command::Recall) == CoreReply::Recalling
     }
 
     fn finish_entry(&mut self, cx: &mut Context<'_>) {

@@ -101,6 +101,11 @@ pub(crate) trait MessageStore {
     /// Applies a command that only some types support, or passes it to [`Context::ignore`].
     fn apply(&mut self, cx: &mut Context<'_>, stats: &mut Stats, command: QueueCommand);
 
+    /// Recalls the messages that a consumer holds ahead, and returns whether any are outstanding.
+    fn recall(&mut self, _: &mut Context<'_>) -> bool {
+        false
+    }
+
     /// Called after the last command of each log entry.
     fn finish_entry(&mut self, _: &mut Context<'_>) {}
 

@@ -668,6 +668,7 @@ fn publish_with_headers(headers: &[(&str, &str)]) -> QueueCommand {
     QueueCommand::Publish(publish)
 }
 
+mod ahead;
 mod deduplication;
 mod delay;
 mod retained;

@@ -853,6 +853,7 @@ impl QueueClient {
                     self.retry(now, request);
                 }
             }
+            Reply::Recalling => self.retry(now, request),
             Reply::GetOk { seq, .. } => {
                 // A caller that has stopped waiting will never settle the message.
                 if !request.reply_to.try_send(reply) {

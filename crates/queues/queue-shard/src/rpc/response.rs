@@ -102,6 +102,9 @@ pub enum Reply {
     Stopped,
     /// The queue is deleted, or the node that serves it is unreachable.
     NoQueue,
+    /// The request has had no effect, because a consumer holds ready messages ahead. The queue client
+    /// repeats it.
+    Recalling,
 }
 
 impl QueueResponse {
@@ -317,6 +320,7 @@ mod tests {
                 QueueEvent::Interrupted { code: 406, text: "gap".into() },
                 QueueEvent::Recall { consumer: ConsumerId(5) },
                 QueueEvent::TakenBack { consumer: ConsumerId(5) },
+                reply(Reply::Recalling),
             ],
         }
     }
@@ -365,7 +369,7 @@ mod tests {
             E::Reply { reply: Reply::NoQueue, .. }, E::Reply { reply: Reply::Stopped, .. },
             E::Reply { reply: Reply::DelayedCancelled(..), .. },
             E::Reply { reply: Reply::Deleted(..), .. }, E::Interrupted { .. },
-            E::Recall { .. }, E::TakenBack { .. },
+            E::Recall { .. }, E::TakenBack { .. }, E::Reply { reply: Reply::Recalling, .. },
         };
         golden::assert_values("queue-events", &response.events, codec::encode, |bytes| {
             codec::decode_shared(bytes).unwrap()

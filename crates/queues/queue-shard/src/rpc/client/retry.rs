@@ -29,7 +29,7 @@ use crate::rpc::response::Reply;
 /// queue, which its leader requests too.
 const CANCELLED: Reply = Reply::Cancelled(false);
 /// The count is only reported, whereas a retry would drop the messages published since.
-const PURGED: Reply = Reply::Purged(0);
+pub const PURGED: Reply = Reply::Purged(0);
 
 /// The rules for one kind of command.
 pub(super) struct RetryPolicy {
@@ -110,6 +110,8 @@ pub enum Duplicate {
     Attach { consumers: Vec<ConsumerId>, received: Vec<SeqRange> },
     /// Repeats whether the consumer has been subscribed.
     Consume(ConsumerId),
+    /// Repeats [`Reply::Recalling`] if the purge has not run, and otherwise answers [`PURGED`].
+    Purge,
     /// Answers with the present counts.
     Count,
     /// Repeats the message if it is still unsettled, and otherwise answers [`Reply::Lost`].
@@ -127,7 +129,7 @@ impl Duplicate {
             C::Count => Self::Count,
             C::Get { .. } => Self::Get,
             C::Cancel { .. } => Self::Reply(CANCELLED),
-            C::Purge => Self::Reply(PURGED),
+            C::Purge => Self::Purge,
             // The mover repeats the step under a new number.
             C::Move(_) => Self::Reply(Reply::Empty),
             // Its caller may already have a refusal, so only the sender may repeat it.

@@ -85,6 +85,18 @@ async fn messages_go_back_before_a_command_that_could_miss_them() {
     }
 }
 
+#[test]
+fn a_request_is_repeated_while_another_node_holds_messages() {
+    let mut fixture = Fixture::new();
+    let mut reply_rx = fixture.request(QueueCommand::Purge);
+    for reply in [Reply::Recalling, Reply::Purged(5)] {
+        let (number, command) = fixture.last_command();
+        assert!(command == "Purge" && reply_rx.try_recv().is_err());
+        fixture.receive(response(number, vec![QueueEvent::Reply { number, reply }]));
+    }
+    assert!(matches!(reply_rx.try_recv(), Ok(Reply::Purged(5))));
+}
+
 #[tokio::test]
 async fn attach_ends_the_wait_for_a_leader_that_has_failed() {
     let mut fixture = Fixture::running_ahead().await;
