@@ -32,8 +32,9 @@ pub trait ClientSession: Send {
     /// Fails if the client should use another node or try again. Its login would then fail alike.
     fn admit(&mut self) -> BoxFuture<'_, Result<(), Error>>;
 
-    /// Publishes a message, by the metadata that [`ClientSession::can_publish_at_once`] has just
-    /// checked. May be buffered until [`ClientSession::end_of_batch`].
+    /// Publishes a message. Call only directly after [`ClientSession::can_publish_at_once`] has
+    /// returned `true`, which refreshes the metadata. May be buffered until
+    /// [`ClientSession::end_of_batch`].
     ///
     /// # Errors
     /// Returns an error if the publish is refused. Its code decides whether the channel or the

@@ -165,7 +165,7 @@ impl PeerTask {
     }
 
     /// Lets the tasks that are ready add their frames, so that busy queues share a write, and the peer a
-    /// wake-up. On an idle node, this returns at once.
+    /// wake-up. An idle node waits for nothing.
     async fn gather_frames(&mut self) {
         let connections = self.outbound.iter().chain(&self.inbound);
         if connections.map(|it| it.outbox.unwritten_bytes()).sum::<usize>() < MAX_GATHERED_BYTES {

@@ -62,8 +62,8 @@ pub enum Command {
     /// them. Replies [`Reply::Count`] with their number.
     TakeBack { consumer: ConsumerId, seen: Vec<(Seq, Seq)> },
     /// Recalls the messages that a consumer holds ahead, and replies [`Reply::Recalling`] until they
-    /// are back or overdue. A get, purge or deletion must wait for that, because only the consumer's
-    /// node knows which of them are still ready.
+    /// are back or overdue. It must precede [`Command::Get`], [`Command::Purge`] and
+    /// [`Command::Delete`], because only the consumer's node knows which are still ready.
     Recall,
     /// `basic.get`. Replies [`Reply::GetOk`], [`Reply::Empty`] or [`Reply::SingleActiveConsumer`].
     /// Unless `no_ack` is set, the message must be settled with `consumer: None`.

@@ -13,7 +13,7 @@ const MAX_RANGES: usize = 128;
 ///
 /// Senders do not acknowledge refusals, so the size is bounded by merging the two oldest ranges
 /// beyond [`MAX_RANGES`]. The commands between them were most likely answered long ago. If not, the
-/// sender gets a spurious nack, which loses no data.
+/// sender gets a spurious nack, or repeats a purge that its caller still waits for.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RefusedCommands(BTreeMap<NodeBoot, Vec<(u64, u64)>>);
 

@@ -157,8 +157,9 @@ impl Gateway {
         self.handle_publish(publish, remote_access.as_ref(), mode)
     }
 
-    /// Takes the snapshot by which the next publish is routed, and returns whether it is current.
-    /// Checks and routing must share it: with a later one, the message could need a store.
+    /// Takes the snapshot by which the next publish is routed, and returns whether the node has a
+    /// lease. If the queue were deleted before a second snapshot, the message would have to be set
+    /// aside although the checks have declared no store.
     #[inline]
     pub(super) fn refresh_for_publish(&mut self) -> bool {
         let has_lease = self.check_lease();

@@ -48,9 +48,10 @@ impl Gateway {
         if self.refresh_for_publish()
             && self.lacks_store(publish, mode.is_confirmed(publish))
             && let Some(session) = self.phase.as_open()
-            && session.authorize_publish(publish).await.is_ok()
         {
-            drop(self.cx.declare_store(&session.vhost).await);
+            if session.authorize_publish(publish).await.is_ok() {
+                drop(self.cx.declare_store(&session.vhost).await);
+            }
             self.refresh_metadata();
         }
     }

@@ -129,7 +129,8 @@ impl Journal {
     /// Puts and drops are written and synced immediately, together with all other pending
     /// operations. Releases and metadata updates are otherwise delayed for batching
     /// ([`Options::write_delay`], [`Options::sync_delay`]), unless [`Journal::request_sync`] is
-    /// called.
+    /// called. A small log put first waits for the other ready tasks of the calling Tokio worker, so
+    /// the caller must not block that worker until the put is durable.
     ///
     /// # Panics
     /// Panics if a payload is not smaller than [`Op::MAX_PAYLOAD_BYTES`].

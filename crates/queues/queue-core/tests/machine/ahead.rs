@@ -2,7 +2,7 @@
 
 use model::id::{ConsumerId, Seq};
 use model::time::Millis;
-use queue_core::command::{Command, Outcome, Reply};
+use queue_core::command::{Command, Detach, Outcome, Reply};
 use queue_core::effect::Effect;
 use queue_core::queue::Queue;
 use queue_core::settings::Settings;
@@ -126,4 +126,30 @@ fn messages_count_as_unsettled_once_their_node_has_ignored_a_recall() {
     assert_eq!((fixture.reply, fixture.queue.ahead_count()), (Reply::Done, 0));
     fixture.apply(Command::Get { no_ack: false });
     assert!(matches!(fixture.reply, Reply::GetOk { seq: Seq(5), .. }));
+}
+
+/// Like [`running`], after a purge that has waited in vain for the node.
+fn purged_while_overdue() -> Fixture {
+    let mut fixture = running(quorum());
+    fixture.apply(Command::Recall);
+    fixture.advance(1000);
+    assert_eq!(fixture.apply(Command::Purge), [release(5, 6)]);
+    fixture
+}
+
+#[test]
+fn a_purge_removes_overdue_messages_when_they_return() {
+    let mut fixture = purged_while_overdue();
+    fixture.publish();
+    assert_eq!(take_back(&mut fixture, &[1]), [release(2, 4)]);
+    assert_eq!(fixture.ready_order(), [7]);
+    assert!(fixture.queue.balance().adds_up_to(fixture.queue.present_count()));
+}
+
+#[test]
+fn a_purge_holds_if_the_node_never_answers() {
+    let mut fixture = purged_while_overdue();
+    let detach = Detach { consumers: [ConsumerId(1)].into(), ..Detach::default() };
+    fixture.apply(Command::Detach(detach.into()));
+    assert_eq!(fixture.ready_order(), [1]);
 }

@@ -218,22 +218,19 @@ impl Replica {
 
     /// Removes messages from the body cache and the body index.
     pub(super) fn release(&mut self, first: Seq, last: Seq) {
-        if let Some(leader) = &mut self.leader
-            && !leader.deliveries.outgoing.is_empty()
-        {
-            let queued = leader.deliveries.waiting();
-            let needed: BTreeSet<Seq> = queued.filter(|seq| (first..=last).contains(seq)).collect();
-            if !needed.is_empty() {
-                // Defer the bodies that queued deliveries still need, and release the rest.
-                leader.deliveries.deferred_releases.extend(&needed);
-                for seq in (first.0..=last.0).map(Seq).filter(|seq| !needed.contains(seq)) {
-                    self.bodies.remove(seq);
-                    self.body_index.lock().release(seq, seq);
-                }
-                return;
-            }
+        let mut needed = BTreeSet::new();
+        if let Some(leader) = &mut self.leader {
+            // The bodies that queued deliveries still need are released later.
+            needed.extend(leader.deliveries.waiting().filter(|seq| (first..=last).contains(seq)));
+            leader.deliveries.deferred_releases.extend(&needed);
         }
-        self.bodies.remove_range(first, last);
-        self.body_index.lock().release(first, last);
+        let mut next = first;
+        for end in needed.into_iter().chain([last.next()]) {
+            if next < end {
+                self.bodies.remove_range(next, Seq(end.0 - 1));
+                self.body_index.lock().release(next, Seq(end.0 - 1));
+            }
+            next = end.next();
+        }
     }
 }

@@ -4,6 +4,7 @@
 //! resent one is answered, next to the rules of its sender.
 
 use model::id::ConsumerId;
+use model::version::V2;
 use queue_core::queue::Queue;
 use queue_shard::command::{ConsumeResult, DeleteConditions, DeleteResult, QueueCounts};
 use queue_shard::forwarder::ForwardProgress;
@@ -24,7 +25,10 @@ impl QueueStateMachine {
             QueueCommand::Get { .. } | QueueCommand::Purge | QueueCommand::Delete(_)
                 if self.store.recall(cx) =>
             {
-                self.record_refusal(cx);
+                // The others are repeated anyway if their reply is lost.
+                if matches!(command, QueueCommand::Purge) {
+                    self.record_refusal(cx);
+                }
                 cx.reply(Reply::Recalling);
             }
             QueueCommand::Detach { connection, mut detach } => {
@@ -128,7 +132,7 @@ impl QueueStateMachine {
             }
             Duplicate::Publish if self.is_deleted => cx.reply(Reply::Stopped),
             Duplicate::Publish | Duplicate::Silent => {}
-            Duplicate::Purge if was_refused => cx.reply(Reply::Recalling),
+            Duplicate::Purge if was_refused && self.version >= V2 => cx.reply(Reply::Recalling),
             Duplicate::Purge => cx.reply(PURGED),
             Duplicate::Reply(reply) => cx.reply(reply),
             Duplicate::Attach { consumers, received } => self.attach(cx, consumers, &received),

@@ -322,7 +322,7 @@ impl MessageStore for QueueStore {
     }
 
     fn recall(&mut self, cx: &mut Context<'_>) -> bool {
-        // Any command can dispatch messages, which the members of an older release would not repeat.
+        // Even an idle command can dispatch messages, and members of 0.4.0 run none here.
         self.queue.ahead().is_some() && self.run(cx, Command::Recall) == CoreReply::Recalling
     }
 

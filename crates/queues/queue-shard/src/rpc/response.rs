@@ -126,7 +126,13 @@ impl QueueResponse {
     /// Splits the response into parts of at most `max_bytes`; a single event may exceed the limit.
     /// The first part holds the applied range and all refusals, which must arrive together.
     pub fn split(&self, max_bytes: usize) -> Vec<Self> {
-        let is_refusal = |event: &QueueEvent| matches!(event, QueueEvent::Refused { .. });
+        let is_refusal = |event: &QueueEvent| {
+            matches!(
+                event,
+                QueueEvent::Refused { .. }
+                    | QueueEvent::Reply { reply: Reply::Recalling | Reply::Stopped, .. }
+            )
+        };
         let (refusals, rest): (Vec<_>, Vec<_>) = self.events.iter().cloned().partition(is_refusal);
         let mut parts = vec![Self { events: refusals, ..*self }];
         let mut size = max_bytes;
@@ -223,7 +229,7 @@ mod tests {
             deliver(2, 400),
             deliver(3, 5000),
             QueueEvent::Attached { number: 8 },
-            QueueEvent::Refused { number: 77 },
+            QueueEvent::Reply { number: 77, reply: Reply::Recalling },
         ];
         let queue = QueueId(16);
         let response =

@@ -3,7 +3,8 @@
 //! Resending an unacknowledged command is not a retry: it keeps its number, by which the queue
 //! recognizes a duplicate. A duplicate changes nothing. A classic queue skips it. A quorum queue or
 //! stream does not store its replies, so it reconstructs one or answers [`Reply::Lost`]. A retry
-//! submits an *applied* command under a new number, so that it runs twice.
+//! submits an *applied* command under a new number, so that it runs twice, unless the queue has
+//! declined it with [`Reply::Recalling`]. That reply arrives with the report of applied commands.
 //!
 //! A request whose caller has timed out is not retried, and is withdrawn where that is cheap. It
 //! may still take effect, so a timeout never means that the queue is unchanged.
