@@ -54,9 +54,9 @@ fn a_message_at_its_limit_stops_its_group_and_no_other() {
 fn groups_that_were_parked_in_the_same_millisecond_are_listed_in_queue_order() {
     let mut fixture = Fixture::new(parking(u32::MAX));
     fixture.publish_keys(&[8, 7, 7]);
-    fixture.consume_prefetch(1, 1);
-    fixture.settle(1, 1, Outcome::Retry);
-    fixture.settle(1, 2, Outcome::Retry);
+    assert_eq!(fixture.consume_prefetch(1, 1), [deliver(1, 1)]);
+    assert_eq!(fixture.settle(1, 1, Outcome::Nack), [deliver(1, 2)]);
+    assert_eq!(fixture.settle(1, 2, Outcome::Nack), []);
     let groups = fixture.queue.list_groups(GroupSelection::Parked, 9);
     assert!(groups.iter().map(|group| group.id).eq([GroupId(8), GroupId(7)]), "{groups:?}");
 }
