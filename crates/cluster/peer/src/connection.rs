@@ -42,6 +42,8 @@ const MAX_INLINE_PAYLOAD_BYTES: usize = 2048;
 /// Staging (encoding frames for the next write) stops once a batch reaches this size, which bounds
 /// the delay of pings and priority frames.
 const WRITE_BATCH_BYTES: usize = 128 * 1024;
+/// This much is worth a write of its own.
+const MAX_GATHERED_BYTES: usize = 16 * 1024;
 const MAX_IO_SLICES: usize = 64;
 const READ_BUFFER_BYTES: usize = 128 * 1024;
 /// The buffer grows if less than this is free, to avoid tiny reads.
@@ -67,6 +69,8 @@ pub(crate) struct Connection {
     staged: VecDeque<Bytes>,
     /// The size of the staged frames, which counts against the outbox limit until they are written.
     staged_bytes: [usize; 2],
+    /// The number of frames in the last write that had any.
+    last_frame_count: usize,
     scratch: BytesMut,
     needs_flush: bool,
     traffic: Arc<PeerTraffic>,
@@ -98,6 +102,7 @@ impl Connection {
             lanes: Default::default(),
             staged,
             staged_bytes: [0; 2],
+            last_frame_count: 0,
             scratch: BytesMut::new(),
             needs_flush: false,
             traffic,
@@ -111,6 +116,13 @@ impl Connection {
         if !self.urgent.iter().any(|frame| frame.kind == kind) {
             self.urgent.push(Frame { kind, channel: 0, correlation_id: 0, payload: Bytes::new() });
         }
+    }
+
+    /// Whether the queued frames should wait for those of the tasks that are ready. Waiting wakes a
+    /// thread, so it is worthwhile only while several frames share a write.
+    pub(crate) fn should_gather(&self) -> bool {
+        self.last_frame_count > 1
+            && (1..MAX_GATHERED_BYTES).contains(&self.outbox.unwritten_bytes())
     }
 
     /// Encodes the next write batch unless the previous batch is still being written.
@@ -128,7 +140,7 @@ impl Connection {
             status.put_header(&mut self.scratch);
             self.scratch.extend_from_slice(&status.payload);
         }
-        let mut bytes = [0; 2];
+        let (mut bytes, mut count) = ([0; 2], 0);
         for frame in self.urgent.drain(..) {
             frame.put_header(&mut self.scratch);
         }
@@ -136,6 +148,7 @@ impl Connection {
             && let Some(frame) = self.lanes.iter_mut().find_map(VecDeque::pop_front)
         {
             bytes[lane_of(frame.channel)] += frame.len();
+            count += 1;
             frame.put_header(&mut self.scratch);
             if frame.payload.len() <= MAX_INLINE_PAYLOAD_BYTES {
                 self.scratch.extend_from_slice(&frame.payload);
@@ -145,6 +158,9 @@ impl Connection {
             }
         }
         self.staged_bytes = bytes;
+        if count > 0 {
+            self.last_frame_count = count;
+        }
         if !self.scratch.is_empty() {
             self.staged.push_back(self.scratch.split().freeze());
         }

@@ -27,9 +27,6 @@ use crate::responder::Responder;
 use crate::shared::{Shared, SharedPeerState};
 use crate::tls::is_integrity_failure;
 
-/// This much is worth a write of its own.
-const MAX_GATHERED_BYTES: usize = 16 << 10;
-
 /// Reads Tokio's clock, which also drives the timers.
 fn now() -> Instant {
     tokio::time::Instant::now().into_std()
@@ -165,10 +162,9 @@ impl PeerTask {
     }
 
     /// Lets the tasks that are ready add their frames, so that busy queues share a write, and the peer a
-    /// wake-up. An idle node waits for nothing.
+    /// wake-up.
     async fn gather_frames(&mut self) {
-        let connections = self.outbound.iter().chain(&self.inbound);
-        if connections.map(|it| it.outbox.unwritten_bytes()).sum::<usize>() < MAX_GATHERED_BYTES {
+        if self.outbound.iter().chain(&self.inbound).any(Connection::should_gather) {
             tokio::task::yield_now().await;
         }
     }

@@ -52,6 +52,25 @@ async fn frames_queued_while_socket_is_full_are_written_in_order() {
 }
 
 #[tokio::test]
+async fn frames_are_gathered_only_while_several_share_a_write() {
+    let (mut connection, mut remote) = connection(1 << 20);
+    for (count, bytes, expected) in [
+        (1, 10, false),
+        (3, 10, false),
+        (2, 10, true),
+        (2, MAX_GATHERED_BYTES, false),
+        (1, 10, true),
+        (1, 10, false),
+    ] {
+        for _ in 0..count {
+            connection.outbox.push_message(1, Bytes::from(vec![1; bytes])).unwrap();
+        }
+        assert_eq!(connection.should_gather(), expected, "{count} frames of {bytes} bytes");
+        read_frames(&mut connection, &mut remote, count).await;
+    }
+}
+
+#[tokio::test]
 async fn the_status_precedes_other_frames_and_is_not_sent_alone() {
     let (mut connection, mut remote) = connection(1000);
     connection.next_status = Box::new(|| Some(Bytes::from_static(b"status")));
