@@ -780,7 +780,6 @@ impl Queue {
         let slots: Vec<ConsumerSlot> =
             detach.consumers.iter().filter_map(|id| self.consumers.find(*id)).collect();
         self.put_back_acquired(now, &detach.acquired);
-        self.drop_purged_ahead(&detach.consumers, effects);
         self.requeue_detached(now, &slots, detach, effects);
         self.unsubscribe(now, &slots, effects);
     }

@@ -27,6 +27,7 @@ mod fetch;
 mod forwarding;
 mod proposals;
 pub mod read;
+mod removal_counts;
 mod responses;
 pub(crate) mod snapshot;
 pub mod stream;
@@ -59,6 +60,7 @@ use raft::records::GroupRecords;
 use self::body_reads::BodyReads;
 use self::deliveries::Deliveries;
 use self::proposals::Proposals;
+use self::removal_counts::RemovalCounts;
 use self::responses::Responses;
 use crate::body_index::{BodyIndex, BodyLocation};
 use crate::state_machine::{Output, QueueStateMachine};
@@ -106,6 +108,7 @@ pub(crate) struct Replica {
     /// The nodes of the consumers that the current entry removes, needed for the outputs that
     /// precede the removal.
     removed_consumers: BTreeMap<ConsumerId, NodeBoot>,
+    removal_counts: RemovalCounts,
     reads: BodyReads,
     /// All applied entries are durable locally once the journal has synced this LSN.
     applied_lsn: journal::op::Lsn,
@@ -139,6 +142,7 @@ impl Replica {
             last_leader_term: None,
             outputs: Vec::new(),
             removed_consumers: BTreeMap::new(),
+            removal_counts: RemovalCounts::default(),
             reads: BodyReads::default(),
             applied_lsn: journal::op::Lsn(0),
             failed_records: Arc::default(),

@@ -6,14 +6,12 @@
 //! [`Command::TakeBack`](crate::command::Command::TakeBack), as it does when the consumer slows down.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
 
-use model::balance::Exit;
 use model::id::{ConsumerId, Seq};
 use model::time::{Millis, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use super::{Queue, release};
+use super::Queue;
 use crate::command::Reply;
 use crate::consumers::ConsumerSlot;
 use crate::effect::Effect;
@@ -38,8 +36,6 @@ pub(super) struct Ahead {
     pub(super) holds_others_until: Option<Timestamp>,
     /// Whether the others no longer wait, so that the messages count as unsettled and return out of order.
     is_overdue: bool,
-    /// The newest message at the time of a purge, which has missed those that were overdue.
-    purged_up_to: Option<Seq>,
 }
 
 impl Queue {
@@ -90,7 +86,6 @@ impl Queue {
             is_recalled: false,
             holds_others_until: None,
             is_overdue: false,
-            purged_up_to: None,
         }));
     }
 
@@ -175,45 +170,6 @@ impl Queue {
         }
     }
 
-    /// Lets a purge remove the overdue messages when they come back. It cannot count them.
-    pub(super) fn purge_ahead(&mut self) {
-        if let Some(ahead) = &mut self.ahead {
-            ahead.purged_up_to = self.last_seq;
-        }
-    }
-
-    /// Completes a purge for a consumer that is detached without an answer to its recall.
-    pub(super) fn drop_purged_ahead(
-        &mut self,
-        detached: &BTreeSet<ConsumerId>,
-        effects: &mut Vec<Effect>,
-    ) {
-        let Some(&Ahead { consumer, purged_up_to, .. }) = self.ahead.as_deref() else { return };
-        let Some(slot) = self.consumers.find(consumer).filter(|_| detached.contains(&consumer))
-        else {
-            return;
-        };
-        let consumer = self.consumers.at(slot);
-        let excess = consumer.unsettled.deliveries().skip(consumer.subscription.prefetch.into());
-        let purged: Vec<Message> =
-            excess.map(|it| it.0).filter(|it| Some(it.seq) <= purged_up_to).collect();
-        for message in &purged {
-            self.unassign_ahead(slot, message);
-            self.remove_purged(message, effects);
-        }
-    }
-
-    fn unassign_ahead(&mut self, slot: ConsumerSlot, message: &Message) {
-        self.consumers.at_mut(slot).unsettled.take(message.seq, message.seq, |_| {});
-        self.untrack_unsettled(message);
-    }
-
-    fn remove_purged(&mut self, message: &Message, effects: &mut Vec<Effect>) {
-        self.evicted += 1;
-        self.on_removed(Exit::Purged, 1, [(message.seq, message.size())]);
-        release(effects, message.seq);
-    }
-
     pub(super) fn take_back(
         &mut self,
         now: Timestamp,
@@ -223,8 +179,7 @@ impl Queue {
     ) -> Reply {
         let ahead = self.ahead.take_if(|it| it.consumer == id);
         self.consumers.is_held &= ahead.is_none();
-        let (purged_up_to, is_overdue) =
-            ahead.map_or((None, false), |it| (it.purged_up_to, it.is_overdue));
+        let is_overdue = ahead.is_some_and(|it| it.is_overdue);
         let Some(slot) = self.consumers.find(id) else { return Reply::Count(0) };
         let consumer = self.consumers.at(slot);
         let is_seen = |seq: Seq| seen.iter().any(|(first, last)| (*first..=*last).contains(&seq));
@@ -241,15 +196,10 @@ impl Queue {
             delivery_count: it.delivery_count,
         }));
         for message in returned {
-            self.unassign_ahead(slot, message);
-            if Some(message.seq) <= purged_up_to {
-                self.remove_purged(message, effects);
-            } else {
-                self.ready.requeue_in_place(Message {
-                    delivered: message.delivered || is_overdue,
-                    ..*message
-                });
-            }
+            self.consumers.at_mut(slot).unsettled.take(message.seq, message.seq, |_| {});
+            self.untrack_unsettled(message);
+            let delivered = message.delivered || is_overdue;
+            self.ready.requeue_in_place(Message { delivered, ..*message });
         }
         // The empty range settles nothing, and the returned messages leave the consumer's window.
         self.on_consumer_settled(now, slot, Seq(1), Seq(0));

@@ -39,7 +39,6 @@ impl Queue {
     }
 
     pub(super) fn purge(&mut self, effects: &mut Vec<Effect>) -> Reply {
-        self.purge_ahead();
         let count = self.ready.len() + self.delayed.len();
         self.on_cleared(Exit::Purged, count, &[Stage::Ready, Stage::Delayed]);
         self.evicted += count;

@@ -128,28 +128,14 @@ fn messages_count_as_unsettled_once_their_node_has_ignored_a_recall() {
     assert!(matches!(fixture.reply, Reply::GetOk { seq: Seq(5), .. }));
 }
 
-/// Like [`running`], after a purge that has waited in vain for the node.
-fn purged_while_overdue() -> Fixture {
+#[test]
+fn a_purge_keeps_overdue_messages_because_the_consumer_may_have_any_of_them() {
     let mut fixture = running(quorum());
     fixture.apply(Command::Recall);
     fixture.advance(1000);
     assert_eq!(fixture.apply(Command::Purge), [release(5, 6)]);
-    fixture
-}
-
-#[test]
-fn a_purge_removes_overdue_messages_when_they_return() {
-    let mut fixture = purged_while_overdue();
-    fixture.publish();
-    assert_eq!(take_back(&mut fixture, &[1]), [release(2, 4)]);
-    assert_eq!(fixture.ready_order(), [7]);
-    assert!(fixture.queue.balance().adds_up_to(fixture.queue.present_count()));
-}
-
-#[test]
-fn a_purge_holds_if_the_node_never_answers() {
-    let mut fixture = purged_while_overdue();
+    assert_eq!((fixture.reply, fixture.counts()), (Reply::Count(2), (0, 4)));
     let detach = Detach { consumers: [ConsumerId(1)].into(), ..Detach::default() };
     fixture.apply(Command::Detach(detach.into()));
-    assert_eq!(fixture.ready_order(), [1]);
+    assert_eq!(fixture.ready_order(), [1, 2, 3, 4]);
 }

@@ -116,6 +116,7 @@ impl Replica {
                         (Reply::Deleted(_), _) => self.request_removal(cx, spec.id),
                         _ => {}
                     }
+                    let reply = self.removal_counts.first_reply(sender, number, reply);
                     self.push_event(spec.id, sender, QueueEvent::Reply { number, reply });
                 }
                 Output::GetDelivery(get) => self.send(cx, spec, Outgoing::GetDelivery(get)),

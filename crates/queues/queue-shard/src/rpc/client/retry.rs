@@ -29,7 +29,7 @@ use crate::rpc::response::Reply;
 /// The consumer is cancelled either way. `true` would only ask the caller to delete an auto-delete
 /// queue, which its leader requests too.
 const CANCELLED: Reply = Reply::Cancelled(false);
-/// The count is only reported, whereas a retry would drop the messages published since.
+/// A retry would drop the messages published since. A replica that remembers the count corrects it.
 pub const PURGED: Reply = Reply::Purged(0);
 
 /// The rules for one kind of command.
