@@ -166,7 +166,10 @@ fn catching_up(node: &Node, queue: QueueId) -> Vec<NodeId> {
     const MAX_LAG: u64 = 16;
     let Some(status) = node.cluster.host.status(GroupId::from(queue)) else { return Vec::new() };
     let behind = status.members.iter().filter(|member| {
-        !member.is_voter || Some(member.matched.unwrap_or(0) + MAX_LAG) < status.committed
+        // Until a promotion is committed, the new voters may still need the old ones for an election.
+        status.is_changing
+            || !member.is_voter
+            || Some(member.matched.unwrap_or(0) + MAX_LAG) < status.committed
     });
     behind.map(|member| member.node).collect()
 }
