@@ -15,11 +15,11 @@ fn socket_is_found_in_a_data_directory_with_a_long_path() {
     fs::create_dir(&data_dir).unwrap();
     let listener = UnixListener::bind(directory.path().join("s")).unwrap();
     fs::rename(directory.path().join("s"), data_dir.join("control.sock")).unwrap();
-    let server = serve_socket(listener, vec![(200, "{}")]);
+    let requests = serve_socket(listener, vec![(200, "{}")]);
     let (code, out, err) =
         run_process(binary().env("LEVERET_DATA_DIR", &data_dir).args(["-q", "ping"]), "");
     assert_eq!((code, out.as_str()), (0, "Ping succeeded\n"), "{err}");
-    assert_eq!(server.join().unwrap(), ["GET /api/version"]);
+    assert_eq!(requests.try_iter().collect::<Vec<_>>(), ["GET /api/version"]);
 }
 
 #[test]

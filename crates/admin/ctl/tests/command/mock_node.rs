@@ -1,65 +1,67 @@
 //! A mock HTTP API.
 
 use std::io::{BufRead as _, BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpListener;
 use std::os::unix::net::UnixListener;
-use std::thread::JoinHandle;
+use std::sync::mpsc;
 
 /// A status and a body.
 pub(crate) type CannedResponse = (u16, &'static str);
 
 /// Serves canned responses in order and records the requests.
+///
+/// It listens until the process exits, so that its port never passes to another test.
 pub(crate) struct MockNode {
-    port: u16,
-    server: JoinHandle<Vec<String>>,
+    url: String,
+    requests: mpsc::Receiver<String>,
 }
 
 impl MockNode {
     /// Listens on a free port.
     pub(crate) fn start(responses: Vec<CannedResponse>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let port = listener.local_addr().expect("a bound listener").port();
-        let accept = move || listener.accept().expect("a connection").0;
-        Self { port, server: std::thread::spawn(move || serve(accept, responses)) }
+        let url = format!("http://{}", listener.local_addr().expect("a bound listener"));
+        let requests = serve(move || listener.accept().expect("a connection").0, responses);
+        Self { url, requests }
     }
 
     pub(crate) fn url(&self) -> String {
-        format!("http://127.0.0.1:{}", self.port)
+        self.url.clone()
     }
 
-    /// Stops the server and returns the received requests as `METHOD PATH BODY`.
+    /// Returns the answered requests as `METHOD PATH BODY`.
     pub(crate) fn into_requests(self) -> Vec<String> {
-        // Unblocks `accept` if there are unused responses.
-        drop(TcpStream::connect(("127.0.0.1", self.port)));
-        self.server.join().expect("mock node panicked")
+        self.requests.try_iter().collect()
     }
 }
 
-/// Serves all `responses` on a Unix socket. The thread returns the requests.
+/// Serves `responses` on a Unix socket, and returns the answered requests.
 pub(crate) fn serve_socket(
     listener: UnixListener,
     responses: Vec<CannedResponse>,
-) -> JoinHandle<Vec<String>> {
-    std::thread::spawn(move || {
-        // The first connection only tests whether the socket is usable.
-        drop(listener.accept());
-        serve(|| listener.accept().expect("a connection").0, responses)
-    })
+) -> mpsc::Receiver<String> {
+    serve(move || listener.accept().expect("a connection").0, responses)
 }
 
-fn serve<S: Read + Write>(accept: impl Fn() -> S, responses: Vec<CannedResponse>) -> Vec<String> {
-    let mut requests = Vec::new();
-    for (status, body) in responses {
-        let mut stream = accept();
-        let Some(request) = read_request(&mut stream) else { return requests };
-        requests.push(request);
-        let length = body.len();
-        write!(
-            stream,
-            "HTTP/1.1 {status} x\r\ncontent-length: {length}\r\nconnection: close\r\n\r\n{body}"
-        )
-        .expect("write response");
-    }
+/// A connection without a request consumes no response. After the last response, each connection
+/// is closed unanswered.
+fn serve<S: Read + Write>(
+    accept: impl Fn() -> S + Send + 'static,
+    responses: Vec<CannedResponse>,
+) -> mpsc::Receiver<String> {
+    let (answered, requests) = mpsc::channel();
+    let mut responses = responses.into_iter();
+    std::thread::spawn(move || {
+        loop {
+            let mut stream = accept();
+            let Some(request) = read_request(&mut stream) else { continue };
+            let Some((status, body)) = responses.next() else { continue };
+            // The test may not want the requests, and the command may not read the response.
+            drop(answered.send(request));
+            let headers = format!("content-length: {}\r\nconnection: close", body.len());
+            drop(write!(stream, "HTTP/1.1 {status} x\r\n{headers}\r\n\r\n{body}"));
+        }
+    });
     requests
 }
 
@@ -85,4 +87,13 @@ fn read_request(stream: &mut impl Read) -> Option<String> {
     let request = request_line.trim().trim_end_matches(" HTTP/1.1");
     let body = String::from_utf8(body).ok()?;
     Some(format!("{request} {body}").trim_end().to_owned())
+}
+
+#[test]
+fn connection_without_a_request_consumes_no_response() {
+    let node = MockNode::start(vec![(200, "{}")]);
+    drop(std::net::TcpStream::connect(node.url().trim_start_matches("http://")).unwrap());
+    let (code, _, err) =
+        crate::run_process(crate::binary().args(["--url", &node.url(), "ping"]), "");
+    assert_eq!((code, node.into_requests().len()), (0, 1), "{err}");
 }
