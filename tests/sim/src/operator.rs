@@ -114,6 +114,11 @@ impl Operator {
         (0..self.size.get()).collect()
     }
 
+    /// A client would wait a whole attempt for a node without power.
+    pub(crate) fn running_nodes(&self) -> Vec<usize> {
+        (0..self.size.get()).filter(|node| host(*node).state.get() == State::Running).collect()
+    }
+
     pub(crate) fn nodes_except(&self, node: usize) -> Vec<usize> {
         (0..self.size.get()).filter(|other| *other != node).collect()
     }

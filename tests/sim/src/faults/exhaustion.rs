@@ -468,7 +468,7 @@ pub(super) async fn consume(
         if is_stream {
             arguments.insert("x-stream-offset".into(), AMQPValue::LongString("first".into()));
         }
-        let mut client = Client::connect(pick(&operator.nodes()), "guest").await?;
+        let mut client = Client::connect(pick(&operator.running_nodes()), "guest").await?;
         client.consume_with(queue, 30, "", arguments).await?;
         let idle_timeout = || Duration::from_secs(if missing.borrow().is_empty() { 1 } else { 5 });
         while let Ok(delivery) = timeout(idle_timeout(), client.next_delivery()).await {
