@@ -6,7 +6,7 @@
 
 use model::id::NodeId;
 
-use crate::types::{Vote, VoteRequest};
+use crate::types::{LogId, Vote, VoteRequest};
 
 /// The local state against which a vote request is checked.
 #[derive(Debug, Clone)]
@@ -17,6 +17,8 @@ pub(crate) struct VoteGuard<'a> {
     pub(crate) is_leader: bool,
     /// Voters of the latest membership; empty if the replica is uninitialized.
     pub(crate) voters: &'a [NodeId],
+    /// The last entry of this node's log.
+    pub(crate) last: Option<LogId>,
     /// The latest contact with a leader. A node that reconnects is not considered the leader until
     /// it asserts leadership on the new connection.
     pub(crate) contact: Option<LeaderContact>,
@@ -65,7 +67,9 @@ impl VoteGuard<'_> {
         link: impl Fn(NodeId) -> Option<u64>,
     ) -> Result<(), VoteRejection> {
         // A new replica has no membership yet; only nodes configured with the group contact it.
-        if !self.voters.is_empty() && !self.voters.contains(&candidate) {
+        let is_outsider = !self.voters.is_empty() && !self.voters.contains(&candidate);
+        // A more recent log may contain a promotion that this node has missed.
+        if is_outsider && request.last_log_id <= self.last {
             return Err(VoteRejection::NotVoter);
         }
         // openraft sets this field only for elections caused by a leadership transfer.
@@ -99,7 +103,7 @@ impl VoteGuard<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::vote;
+    use crate::types::{log_id, vote};
 
     const LOCAL: NodeId = NodeId(1);
     const LEADER: NodeId = NodeId(2);
@@ -110,7 +114,7 @@ mod tests {
         let vote = Some(vote(5, LEADER.0, true));
         let source = ContactSource::Session(1);
         let contact = Some(LeaderContact { leader: LEADER, term: 5, link: 7, source });
-        VoteGuard { local_id: LOCAL, vote, is_leader: false, voters: VOTERS, contact }
+        VoteGuard { local_id: LOCAL, vote, is_leader: false, voters: VOTERS, last: None, contact }
     }
 
     fn vote_request() -> VoteRequest {
@@ -162,6 +166,19 @@ mod tests {
         check(&guard, &[CANDIDATE], Err(VoteRejection::NotVoter));
         let fresh = VoteGuard { voters: &[], vote: None, ..follower() };
         check(&fresh, &[CANDIDATE], Ok(()));
+    }
+
+    #[test]
+    fn accepts_non_voter_only_with_a_more_recent_log() {
+        let guard = VoteGuard { voters: &[LEADER], last: Some(log_id(5, 9)), ..follower() };
+        let check = |term, index, is_leader_up: bool| {
+            let request = VoteRequest { last_log_id: Some(log_id(term, index)), ..vote_request() };
+            guard.check_request(CANDIDATE, &request, |_| is_leader_up.then_some(7))
+        };
+        assert_eq!(check(5, 10, false), Ok(()));
+        assert_eq!(check(5, 10, true), Err(VoteRejection::LeaderAlive));
+        assert_eq!(check(5, 9, false), Err(VoteRejection::NotVoter));
+        assert_eq!(check(4, 20, false), Err(VoteRejection::NotVoter));
     }
 
     #[test]

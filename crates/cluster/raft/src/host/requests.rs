@@ -107,6 +107,7 @@ impl HostShared {
             vote: group.log.vote(),
             is_leader: self.is_leader(group),
             voters,
+            last: group.log.last(),
             contact: *group.contact.lock(),
         }
     }

@@ -467,3 +467,23 @@ async fn hibernating_members_give_up_their_logs_when_space_is_short() {
     cluster.propose(leader, "more");
     cluster.wait_for_entries(&cluster.ids(), 11).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn member_that_missed_its_promotion_votes_after_the_leader_is_lost() {
+    let mut cluster = Cluster::new(3);
+    let leader = cluster.create_group().await;
+    let (informed, unaware) = (node(2), node(3));
+    for follower in [informed, unaware] {
+        cluster.host(leader).change(GROUP, MembershipChange::Demote(follower)).await.unwrap();
+    }
+    cluster.recorder(unaware).wait_until("one voter", |it| it.voters == [leader]).await;
+    cluster.net.disconnect(leader, unaware);
+    let promotion = MembershipChange::PromoteBoth(informed, unaware);
+    cluster.host(leader).change(GROUP, promotion).await.unwrap();
+    cluster.propose(leader, "committed");
+    cluster.wait_for_entries(&[leader, informed], 1).await;
+
+    cluster.kill(leader).await;
+    cluster.wait_for_leader(informed).await;
+    cluster.wait_for_entries(&[informed, unaware], 1).await;
+}
