@@ -1,8 +1,8 @@
-"""Runs the examples of docs/work-queues.md, and checks what the page promises.
+"""Runs the examples of docs/work-queues.md and docs/recipes.md, and checks what they promise.
 
-    work_queues.py tasks|operations|celery
+    work_queues.py tasks|operations|jobs|recipes|celery
 
-Needs AMQP_URL and LEVERET_URL of an empty node, and `leveretctl` in PATH. Times are checked only
+Needs AMQP_URL and LEVERET_URL of an empty node, and the binaries in PATH. Times are checked only
 against lower bounds, which a slow machine cannot break.
 """
 
@@ -20,7 +20,8 @@ from pathlib import Path
 
 import pika
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs/work-queues.md").read_text(encoding="utf-8")
+DOCS = Path(__file__).resolve().parents[2] / "docs"
+PAGE = "".join((DOCS / name).read_text("utf-8") for name in ["work-queues.md", "recipes.md"])
 TIMEOUT = 60
 SECONDS = re.compile(r"\d+\.\d")
 # The page calls `python` and `celery`.
@@ -97,7 +98,7 @@ def tasks():
     heading = "Respect another service's rate limit"
     assert_at_least(run_example(heading), [0, 0.2, 0.4, 0.6, 0.8])
     shell(*blocks(heading, "sh"))
-    await_queue("emails", lambda queue: queue.get("delivery_rate") == "60/min")
+    await_queue("emails", lambda queue: queue.get("delivery_rate") == "1000/d")
 
     # A linear back-off would wait only 0.8 s before the last attempt.
     with_jitter = [0.8 * delay for delay in [0, 0.2, 0.4, 0.8, 1.6]]
@@ -113,7 +114,7 @@ def operations():
     for customer in ["ada"] * 3 + ["bob"] * 50:
         properties = pika.BasicProperties(headers={"customer": customer})
         channel.basic_publish("", "events", customer, properties)
-    pause, resume = blocks("Pause a queue", "sh")
+    pause, resume = blocks("Pause a queue or a group", "sh")
     list_queues, list_groups = blocks("Find out why messages wait", "sh")
 
     shell(pause)
@@ -158,8 +159,38 @@ def parked_groups():
     assert channel.basic_get("events")[2] == b"bob shipped"
 
 
+def jobs():
+    assert_at_least(run_example("Say what happened to a job"), [0, 1])
+    [search] = blocks("Find out what became of a job", "sh")
+    wait_for("the record", lambda: re.search("settled.*acknowledged.*guest.*429", shell(search)))
+
+    listing = shell(*blocks("Change a running queue", "sh"))
+    assert re.search(r"delivery-rate\s+100/10s\s+override", listing), listing
+    channel = connect()
+    arguments = {"x-queue-type": "quorum", "x-history-length": 100_000}
+    channel.queue_declare("calls", durable=True, arguments=arguments)
+    for event in ["paid", "shipped"]:
+        channel.basic_publish("", "calls", event, pika.BasicProperties(headers={"customer": "ada"}))
+    deliveries = channel.consume("calls")
+    headers = {"x-delivery-tag": next(deliveries)[0].delivery_tag, "x-delay": 3_600_000}
+    channel.basic_publish("amq.jobs", "retry", "", pika.BasicProperties(headers=headers))
+    await_queue("calls", lambda queue: queue.get("messages_delayed") == 1)
+    shell(*blocks("Retry at once", "sh"))
+    assert next(deliveries)[2] == b"paid"
+
+
+def recipes():
+    run_example("Build a pipeline without duplicates")
+    run_example("Call a service and wait for its reply")
+    run_example("Start a broker for a test")
+
+
 def celery():
     [program], [commands] = blocks("Use Celery", "python"), blocks("Use Celery", "sh")
+    headings = ["Keep the key in a Celery chain", "Retry a Celery task after a given time"]
+    additions = "".join(blocks(heading, "python")[0] for heading in headings)
+    main = 'if __name__ == "__main__":\n'
+    program = program.replace(main, f"{additions}{main}    start_chain()\n    notify.delay()\n")
     publish, work = commands.splitlines()
     with tempfile.TemporaryDirectory() as directory:
         Path(directory, "tasks.py").write_text(program)
@@ -181,6 +212,8 @@ def celery():
                 )
                 # Without groups, the last event would overtake the retry.
                 assert processed(customer) == ["created", "paid", "shipped"]
+            for line in ["step second of ada", "notified after 429 Too Many Requests"]:
+                wait_for(line, lambda line=line: line in log.read_text())
             await_queue("billing", lambda queue: queue.get("messages") == 0)
         finally:
             print(log.read_text())
@@ -188,4 +221,4 @@ def celery():
             worker.wait()
 
 
-{"tasks": tasks, "operations": operations, "celery": celery}[sys.argv[1]]()
+{part.__name__: part for part in [tasks, operations, jobs, recipes, celery]}[sys.argv[1]]()

@@ -185,6 +185,16 @@ fn work_queue_guide_pauses_deletes_and_explains_waits() {
 }
 
 #[test]
+fn work_queue_guide_reports_finds_and_retries_jobs() {
+    follow_work_queue_guide("jobs");
+}
+
+#[test]
+fn recipes_print_what_they_promise() {
+    follow_work_queue_guide("recipes");
+}
+
+#[test]
 fn work_queue_guide_keeps_the_order_of_celery_tasks_across_retries() {
     follow_work_queue_guide("celery");
 }

@@ -205,8 +205,8 @@ fn message_that_is_retried_through_a_delayed_exchange_is_kept() {
     client.declare_exchange(1, "later", "x-delayed-message", DURABLE, &arguments).unwrap();
     client.bind(1, QUEUE, "later", "", &table! {}).unwrap();
     publish(&mut client, "", &keyed("a"), "first");
-    assert_eq!(drain(&mut client), ["first"]);
-    let headers = table! { "x-deduplication-header" => "a", "x-delay" => 20 };
+    let mut headers = client.await_get(1, QUEUE).properties.headers.unwrap();
+    headers.insert("x-delay", 20);
     publish(&mut client, "later", &Properties::with_headers(headers), "retry");
     assert_eq!(client.await_get(1, QUEUE).text(), "retry");
 }

@@ -93,7 +93,7 @@ pub(crate) fn list_groups(
         return cx.print_json(&Value::Array(groups));
     }
     let columns = "key messages_ready messages_unacknowledged messages_delayed oldest_id \
-                   oldest_age_ms consumer_tag connection due_at blocked_since parked_id";
+                   oldest_age_ms consumer_tag connection due_at blocked_since parked_id paused";
     let columns = columns.split(' ').map(str::to_owned).collect();
     cx.print(&select_columns(&groups, columns, HOLDER_ALIASES))
 }

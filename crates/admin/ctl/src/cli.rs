@@ -32,7 +32,7 @@ pub use self::migrate::MigrateOptions;
 pub use self::nodes::NodeCommand;
 pub use self::policies::{PolicyCommand, PolicyDefinition};
 pub use self::queues::{
-    FindOptions, MessageSearch, MoveOptions, Paging, ParkedMessages, QueueCommand,
+    FindOptions, MessageSearch, MoveOptions, Paging, QueueCommand, SelectedMessages,
 };
 pub use self::quorum::{GrowOptions, QuorumCommand, ReconcileCommand};
 pub use self::status::StatusCommand;

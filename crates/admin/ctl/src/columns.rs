@@ -29,7 +29,8 @@ impl Columns {
 pub(crate) const QUEUES: Columns = Columns {
     defaults: "name messages",
     others: "vhost type durable auto_delete exclusive arguments policy operator_policy \
-             effective_policy_definition state paused node pid owner_pid leader members online \
+             effective_policy_definition state paused paused_groups node pid owner_pid leader members \
+             online \
              consumers consumer_capacity consumer_utilisation exclusive_consumer_tag \
              single_active_consumer_tag messages_ready messages_unacknowledged messages_ram \
              messages_persistent messages_delayed messages_dlx message_bytes message_bytes_ready \

@@ -20,7 +20,7 @@ use crate::output::{escape_controls, to_text};
 use crate::run::CommandContext;
 
 const COLUMNS: &str = "source_type source state reason id routing_key message_id death_reason \
-                       death_queue holder discarded_at";
+                       death_queue holder left_at last_error";
 /// The number of skipped queues that are named for each reason, unless the output is JSON.
 const MAX_NAMED: usize = 10;
 
@@ -28,6 +28,8 @@ const MAX_NAMED: usize = 10;
 #[derive(Default, Serialize, Deserialize)]
 struct Results {
     items: Vec<Value>,
+    #[serde(default)]
+    settled: Vec<Value>,
     discards: Vec<Value>,
     #[serde(default)]
     skipped_queues: BTreeMap<String, Vec<String>>,
@@ -64,7 +66,11 @@ pub(crate) fn run(cx: &mut CommandContext<'_>, options: &FindOptions) -> Result<
         return outcome;
     }
     if all.next.is_some() {
-        let cause = if all.items.len() < options.limit { "was stopped" } else { "reached --limit" };
+        let cause = if all.items.len() + all.settled.len() < options.limit {
+            "was stopped"
+        } else {
+            "reached --limit"
+        };
         all.not_covered.push(format!("The remaining queues and messages: the search {cause}"));
     }
     print(cx, &all)?;
@@ -72,7 +78,7 @@ pub(crate) fn run(cx: &mut CommandContext<'_>, options: &FindOptions) -> Result<
     if !is_cancelled.load(Ordering::Relaxed) {
         outcome?;
     }
-    if all.items.is_empty() && all.discards.is_empty() {
+    if all.items.is_empty() && all.settled.is_empty() && all.discards.is_empty() {
         let reason = format!("no matching message was found in vhost '{}'", cx.arguments.vhost);
         return Err(if all.is_complete() {
             CommandError::new(Exit::NotFound, reason)
@@ -105,6 +111,7 @@ fn search(
         }
         let step = step?;
         all.items.extend(step.items);
+        all.settled.extend(step.settled);
         all.discards.extend(step.discards);
         for (reason, queues) in step.skipped_queues {
             all.skipped_queues.entry(reason).or_default().extend(queues);
@@ -112,7 +119,7 @@ fn search(
         all.unreachable_nodes.extend(step.unreachable_nodes);
         all.not_covered.extend(step.not_covered);
         (all.progress, all.next) = (step.progress, step.next);
-        let found = all.items.len();
+        let found = all.items.len() + all.settled.len();
         if all.next.is_none() || found >= options.limit || is_cancelled.load(Ordering::Relaxed) {
             return Ok(());
         }
@@ -127,18 +134,29 @@ fn print(cx: &mut CommandContext<'_>, all: &Results) -> Result<()> {
         return cx.print_json(&json!(all));
     }
     let mut rows = all.items.clone();
+    rows.extend(all.settled.iter().map(|message| {
+        let place = json!({
+            "source_type": "queue", "state": "settled", "reason": message["outcome"],
+            "left_at": message["settled_at"].as_u64().and_then(format_time),
+        });
+        with_fields(message, place)
+    }));
     for group in &all.discards {
         rows.extend(elements(&group["messages"]).iter().map(|message| {
             let place = json!({
                 "source_type": group["source_type"], "source": group["source"],
                 "state": "discarded", "reason": group["reason"],
-                "discarded_at": message["time"].as_u64().and_then(format_time),
+                "left_at": message["time"].as_u64().and_then(format_time),
             });
             with_fields(message, place)
         }));
     }
+    for holder in rows.iter_mut().filter_map(|row| row.get_mut("holder")) {
+        let parts = ["user", "consumer_tag", "connection_name"].map(|it| holder[it].as_str());
+        *holder = parts.into_iter().flatten().collect::<Vec<_>>().join(", ").into();
+    }
     let columns = COLUMNS.split(' ').map(str::to_owned).collect();
-    cx.print(&select_columns(&rows, columns, &[("holder", "holder.connection_name")]))?;
+    cx.print(&select_columns(&rows, columns, &[]))?;
     let set_aside =
         |it: &Value| Some((it["set_aside_from"].as_str()?.to_owned(), it["id"].clone()));
     for (source, id) in all.items.iter().filter_map(set_aside) {

@@ -37,6 +37,7 @@ mod nodes;
 mod offline;
 mod password;
 mod policies;
+mod queue_settings;
 mod queues;
 mod rabbitmq_status;
 mod reconcile;

@@ -38,6 +38,8 @@ pub(crate) fn run(
         destination: destination.cloned(),
         replay: destination.is_none(),
         ids: (!options.ids.is_empty()).then(|| options.ids.iter().map(u64::to_string).collect()),
+        group: options.group.clone(),
+        reason: options.reason.clone(),
         limit: options.limit,
     };
     let path = path!("moves/{}", cx.arguments.vhost);

@@ -4,13 +4,13 @@ use admin_api::body::definitions::{Parameter, ParameterValue, PolicySettings};
 use serde_json::{Value, json};
 use ureq::http::Method;
 
-use crate::cli::{LossOptions, PolicyCommand, PolicyDefinition};
+use crate::cli::{Formatter, LossOptions, PolicyCommand, PolicyDefinition};
 use crate::client::path;
 use crate::exit::Result;
 use crate::list::{self, print_values};
 use crate::output::{Table, parse_json};
 use crate::run::CommandContext;
-use crate::shovels;
+use crate::{queue_settings, shovels};
 
 const REGULAR: &str = "policies";
 const OPERATOR: &str = "operator-policies";
@@ -103,6 +103,10 @@ fn set_policy(
         owner: None,
     };
     let path = path!("{}/{}/{}", endpoint, cx.arguments.vhost, name);
+    if loss.dry_run && cx.arguments.formatter != Formatter::Json {
+        let effects = cx.client.post(&format!("dry-run/{path}"), &body)?;
+        queue_settings::print_effects(cx, &effects)?;
+    }
     loss.send(cx, &info, (Method::PUT, path, Some(&json!(body)))).map(drop)
 }
 

@@ -12,7 +12,7 @@ use crate::client::{decode, encode_segment, path};
 use crate::exit::{CommandError, Exit, Result};
 use crate::output::parse_json;
 use crate::run::CommandContext;
-use crate::{columns, discards, list, moves};
+use crate::{columns, discards, list, moves, queue_settings};
 
 #[expect(clippy::too_many_lines, reason = "an arm for each command")]
 pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &QueueCommand) -> Result<()> {
@@ -60,13 +60,25 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &QueueCommand) -> Re
                  '{routing_key}'; create one with declare_queue, or run explain_route"
             )))
         }
-        QueueCommand::PauseQueue { name } => {
-            cx.print_info(&format!("Pausing queue '{name}' ..."))?;
-            cx.client.put(path!("queues/{}/{}/pause", vhost, name), &json!({}))
+        QueueCommand::ListQueueSettings { queue } => queue_settings::list(cx, queue),
+        QueueCommand::ChangeQueue { queue, settings, loss } => {
+            queue_settings::change(cx, queue, settings, loss)
         }
-        QueueCommand::ResumeQueue { name } => {
-            cx.print_info(&format!("Resuming queue '{name}' ..."))?;
-            cx.client.put(path!("queues/{}/{}/resume", vhost, name), &json!({}))
+        QueueCommand::PauseQueue { name, group } => {
+            set_paused(cx, name, group.as_deref(), ("Pausing", "pause"))
+        }
+        QueueCommand::ResumeQueue { name, group } => {
+            set_paused(cx, name, group.as_deref(), ("Resuming", "resume"))
+        }
+        QueueCommand::RetryNow { queue, selection, all } => {
+            let body = json!({"group": selection.group, "ids": selection.ids, "all": all});
+            let result = cx.client.post(path!("queues/{}/{}/retry-now", vhost, queue), &body)?;
+            print_count(cx, "Waiting messages retried", &result)
+        }
+        QueueCommand::DeliverDelayedMessages { exchange, ids, all } => {
+            let path = path!("exchanges/{}/{}/deliver-now", vhost, exchange);
+            let result = cx.client.post(path, &json!({"ids": ids, "all": all}))?;
+            print_count(cx, "Delayed messages made due", &result)
         }
         QueueCommand::DeleteQueue { name, if_empty, if_unused, loss } => {
             let path = path!("queues/{}/{}", vhost, name);
@@ -83,21 +95,27 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &QueueCommand) -> Re
         QueueCommand::DeleteMessages { queue, ids, loss } => {
             delete_messages(cx, queue, ids, None, loss)
         }
-        QueueCommand::ListGroups { queue, blocked, parked, key } => {
+        QueueCommand::ListGroups { queue, paused: true, .. } => {
+            let keys: Vec<Value> =
+                cx.client.get(path!("queues/{}/{}/groups/paused", vhost, queue))?;
+            let rows: Vec<Value> = keys.iter().map(|key| json!({"key": key})).collect();
+            cx.print_columns(&rows, &["key"])
+        }
+        QueueCommand::ListGroups { queue, blocked, parked, key, .. } => {
             browse::list_groups(cx, queue, *blocked, *parked, key.as_deref())
         }
-        QueueCommand::RetryParked { queue, parked, all } => {
+        QueueCommand::RetryParked { queue, selection, all } => {
             let path = path!("queues/{}/{}/parked/retry", vhost, queue);
-            let body = json!({"group": parked.group, "ids": parked.ids, "all": all});
+            let body = json!({"group": selection.group, "ids": selection.ids, "all": all});
             let result = cx.client.post(path, &body)?;
-            print_parked(cx, "retried", &result)
+            print_count(cx, "Parked messages retried", &result)
         }
-        QueueCommand::SkipParked { queue, parked, loss } => {
+        QueueCommand::SkipParked { queue, selection, loss } => {
             let path = path!("queues/{}/{}/parked/skip", vhost, queue);
-            let body = json!({"group": parked.group, "ids": parked.ids});
+            let body = json!({"group": selection.group, "ids": selection.ids});
             let info = format!("Skipping parked messages of queue '{queue}' ...");
             let result = loss.send(cx, &info, (Method::POST, path, Some(&body)))?;
-            result.map_or(Ok(()), |result| print_parked(cx, "skipped", &result))
+            result.map_or(Ok(()), |result| print_count(cx, "Parked messages skipped", &result))
         }
         QueueCommand::BrowseMessages { queue, paging, search, truncate } => {
             let mut query = browse::search_query(search);
@@ -132,7 +150,7 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &QueueCommand) -> Re
         }
         QueueCommand::ListDelayedMessages { exchange, limit, cursor } => {
             let paging = Paging { limit: *limit, cursor: cursor.clone() };
-            let columns = "id due routing_key message_id delay_id payload_bytes";
+            let columns = "id due routing_key message_id delay_id payload_bytes overdue";
             list_pages(cx, path!("exchanges/{}/{}/delayed", vhost, exchange), &[], &paging, columns)
         }
         QueueCommand::CancelDelayedMessage { exchange, id, shown } => {
@@ -212,9 +230,26 @@ fn delete_messages(
     Err(CommandError::incomplete(format!("not deleted, because unacknowledged or gone: {ids}")))
 }
 
-fn print_parked(cx: &mut CommandContext<'_>, done: &str, result: &Value) -> Result<()> {
+fn set_paused(
+    cx: &mut CommandContext<'_>,
+    queue: &str,
+    group: Option<&str>,
+    (doing, action): (&str, &str),
+) -> Result<()> {
+    let part = group.map_or_default(|key| format!("group '{key}' of "));
+    cx.print_info(&format!("{doing} {part}queue '{queue}' ..."))?;
+    let vhost = &cx.arguments.vhost;
+    match group {
+        Some(key) => cx
+            .client
+            .put(path!("queues/{}/{}/groups/{}", vhost, queue, action), &json!({"group": key})),
+        None => cx.client.put(path!("queues/{}/{}/{}", vhost, queue, action), &json!({})),
+    }
+}
+
+fn print_count(cx: &mut CommandContext<'_>, what: &str, result: &Value) -> Result<()> {
     cx.print_body(result, |cx, result: Value| {
-        cx.print_result(&format!("Parked messages {done}: {}", result["count"]))
+        cx.print_result(&format!("{what}: {}", result["count"]))
     })
 }
 

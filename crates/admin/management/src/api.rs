@@ -60,4 +60,5 @@ mod unacknowledged;
 pub mod user_scheduler;
 mod users;
 mod vhosts;
+mod waiting;
 mod warnings;

@@ -25,6 +25,7 @@ use model::address::ClientAddress;
 use model::counters::{GlobalCounters, QueueExchangeCounter};
 use model::groups::ParkedAction;
 use model::id::{NodeId, QueueId, Seq};
+use model::scheduling::GroupId;
 use model::stream::{OffsetCommand, OffsetReply};
 
 use crate::browse::{BrowseError, BrowseQuery, BrowsedMessage, Page};
@@ -230,6 +231,20 @@ pub trait AdminApi: Nodes + Send + Sync {
         user: &'a Principal,
         queue: &'a Queue,
         action: ParkedAction,
+        seqs: Vec<Seq>,
+    ) -> Answer<'a, Vec<Seq>>;
+
+    /// Ends the wait of those of `seqs` that wait for a retry or in a delay queue, and returns them. With
+    /// no `seqs`, selects all of `group` or of the queue, but at most [`model::job::MAX_ENDED_DELAYS`] of
+    /// a delay queue. Needs cluster version 2.
+    ///
+    /// # Errors
+    /// Those of [`Self::delete_messages`].
+    fn end_delays<'a>(
+        &'a self,
+        user: &'a Principal,
+        queue: &'a Queue,
+        group: Option<GroupId>,
         seqs: Vec<Seq>,
     ) -> Answer<'a, Vec<Seq>>;
 

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use metadata::objects::queue::Queue;
+use metadata::objects::queue::{Queue, QueueKind};
 use metadata::state::State;
 use model::address::short_node_name;
 use model::counters::{ByteCounters, ChurnCounters, ExchangeCounters, MessageCounters};
@@ -461,6 +461,9 @@ fn consumer_info(
     client: &ClientReport,
     node: &str,
 ) -> ConsumerInfo {
+    let has_standbys = queue.kind == QueueKind::Stream
+        && metadata::arguments::boolean(&consumer.arguments, "x-single-active-consumer")
+            == Some(true);
     ConsumerInfo {
         tag: consumer.tag.clone(),
         vhost: queue.vhost.to_string(),
@@ -469,7 +472,7 @@ fn consumer_info(
         exclusive: consumer.exclusive,
         prefetch_count: consumer.prefetch_count,
         arguments: consumer.arguments.clone(),
-        activity: match (single_active, consumer.is_active) {
+        activity: match (single_active || has_standbys, consumer.is_active) {
             _ if consumer.timed_out => ConsumerActivity::TimedOut,
             (false, _) => ConsumerActivity::Up,
             (true, true) => ConsumerActivity::SingleActive,

@@ -14,7 +14,7 @@ pub struct DelayedQuery {
     pub max_messages: usize,
 }
 
-/// A message that is not due yet.
+/// A message that has not reached all its queues yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DelayedMessage {
     pub position: DelayedPosition,
@@ -23,6 +23,9 @@ pub struct DelayedMessage {
     /// The `x-delay-id` header, truncated to 255 bytes.
     pub delay_id: Option<String>,
     pub body_bytes: u32,
+    /// It is due, and waits for a queue that is full or unavailable.
+    #[serde(default)]
+    pub is_overdue: bool,
 }
 
 /// The response to a [`DelayedQuery`].

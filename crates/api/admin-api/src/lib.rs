@@ -10,6 +10,7 @@ pub mod browse;
 pub mod cluster_stats;
 pub mod delayed;
 pub mod from_json;
+pub mod history;
 pub mod member_health;
 pub mod members;
 pub mod moves;

@@ -18,6 +18,10 @@ pub struct MoveRequest {
     pub destination: Option<String>,
     /// Sequence numbers of the messages; `None` selects all that are in the source now.
     pub ids: Option<BTreeSet<u64>>,
+    /// Selects only the messages with this group key, in the queue that a replay returns them to.
+    pub group: Option<String>,
+    /// Selects only the messages that were last dead-lettered or set aside for this reason.
+    pub reason: Option<String>,
     /// Maximum number of messages to move.
     pub limit: Option<u64>,
     /// The authentication backend that defines the requesting user; `None` for an internal user.

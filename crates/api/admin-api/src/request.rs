@@ -21,9 +21,11 @@ use serde::{Deserialize, Serialize};
 use crate::body::cluster::DrainReport;
 use crate::browse::{BrowseError, BrowseQuery, Page};
 use crate::delayed::{DelayedPage, DelayedQuery};
+use crate::history::Settled;
 use crate::member_health::NodeProgress;
 use crate::members::MemberChangeResult;
 use crate::moves::MoveStatus;
+use crate::selector::MessageSelector;
 use crate::shovels::ShovelStatus;
 use crate::stats_query::StatsQuery;
 use crate::view::config::{ConfigSetting, ReloadReport};
@@ -109,6 +111,8 @@ requests! {
     Groups { queue: QueueId, selection: GroupSelection } -> Option<GroupList>, PAGE;
     /// Like [`Groups`], for the messages of one group from `first` on.
     GroupMembers { queue: QueueId, id: GroupId, first: Seq } -> Option<MemberPage>, PAGE;
+    /// Searches the history of a queue that the node leads. From cluster version 2.
+    SearchHistory { queue: QueueId, selector: MessageSelector } -> Vec<Settled>, PAGE;
     /// Lists pending messages of a delay queue, if the node leads it.
     Delayed { query: DelayedQuery } -> Option<DelayedPage>, PAGE;
     /// Lists the moves that the node runs or remembers.

@@ -23,7 +23,11 @@ pub struct MessageSelector {
 impl MessageSelector {
     /// Does not read the body.
     pub fn matches(&self, message: &Message) -> bool {
-        let Properties { message_id, correlation_id, headers, .. } = message.properties();
+        self.matches_properties(&message.properties())
+    }
+
+    pub(crate) fn matches_properties(&self, properties: &Properties<'_>) -> bool {
+        let Properties { message_id, correlation_id, headers, .. } = *properties;
         let has_term = |term: &str| {
             let (term, header) = (Some(term.as_bytes()), self.header.as_deref());
             (header.is_none() && (message_id == term || correlation_id == term))

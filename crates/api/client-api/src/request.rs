@@ -9,6 +9,7 @@ use model::cancel::CancelReason;
 use model::discards::DiscardReason;
 use model::flow::{FlowCause, FlowReason};
 use model::id::{ConsumerId, QueueId, Seq};
+use model::job::Note;
 use model::message::Message;
 use model::mqtt::TopicCursor;
 use model::time::Millis;
@@ -104,6 +105,9 @@ pub enum Request {
         unsettled: Vec<Unsettled>,
         outcome: Outcome,
     },
+    /// Checks that the queue of a delivery accepts the commands of workers, and passes `note` to it.
+    /// Answered by [`Reply::Done`] or an error.
+    Note { delivery: Unsettled, note: Option<Note> },
     /// `tx.commit`: all publishes, then all settlements. Answered by [`Reply::Done`] once they are
     /// durable in every queue, or by an error.
     Commit {
@@ -346,6 +350,10 @@ pub enum Outcome {
     Discard,
     /// Requeued by `basic.nack`. Counts as a failed delivery if the queue's retries have a multiplier.
     Nack,
+    /// Requeued after the given time, or else the back-off of the queue. Needs a [`Request::Note`].
+    Reschedule { is_failure: bool, delay_ms: Option<u32> },
+    /// Dead-lettered, parked or set aside. Needs a [`Request::Note`].
+    GiveUp,
 }
 
 /// A queue's request to send deliveries beyond a consumer's base credit.

@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 
 use model::time::Millis;
+use model::version::{INITIAL, V2};
 
 use crate::table::{self, Value};
 
@@ -21,7 +22,7 @@ const MAX_DELAY_MS: u64 = 100 * 365 * 24 * 3600 * 1000;
 /// The operation that a message requests from a delayed exchange.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DelayRequest<'a> {
-    /// Hold the message for a positive `delay`, in place of any pending message with this `id`.
+    /// Hold the message for `delay`, in place of any pending message with this `id`.
     Schedule { delay: Millis, id: Option<Cow<'a, [u8]>> },
     /// Remove the pending message with this `id`.
     Cancel { id: Cow<'a, [u8]> },
@@ -33,26 +34,30 @@ impl<'a> DelayRequest<'a> {
         if let Some(id) = table::get(headers, CANCEL_HEADER).and_then(|id| id.as_key()) {
             return Some(Self::Cancel { id });
         }
-        let delay = parse_delay(table::get(headers, DELAY_HEADER)?)?;
-        Some(Self::Schedule {
-            delay,
-            id: table::get(headers, ID_HEADER).and_then(|id| id.as_key()),
-        })
+        let delay = table::get(headers, DELAY_HEADER).and_then(parse_millis).unwrap_or(0);
+        let id = table::get(headers, ID_HEADER).and_then(|id| id.as_key());
+        (delay > 0 || id.is_some())
+            .then(|| Self::Schedule { delay: Millis(delay.min(MAX_DELAY_MS)), id })
+    }
+
+    /// The lowest cluster version in which a delay queue handles the request. Before that, a message
+    /// without a delay is routed at once, and replaces nothing.
+    pub fn version(&self) -> u8 {
+        if matches!(self, Self::Schedule { delay: Millis(0), .. }) { V2 } else { INITIAL }
     }
 }
 
-/// Accepts any number, also as a string. Fractions are rounded up.
+/// Accepts any number that is not negative, also as a string. Fractions are rounded up.
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
-fn parse_delay(value: Value<'_>) -> Option<Millis> {
+pub fn parse_millis(value: Value<'_>) -> Option<u64> {
     let float = match value.tag {
         b'S' | b'x' => Some(std::str::from_utf8(value.bytes).ok()?.parse().ok()?),
         _ => value.as_float(),
     };
-    let delay = match float {
-        Some(float) if f64::is_finite(float) => float.ceil() as u64,
-        _ => value.as_integer()?.try_into().ok()?,
-    };
-    (delay > 0).then_some(Millis(delay.min(MAX_DELAY_MS)))
+    match float {
+        Some(float) if f64::is_finite(float) => (float >= 0.0).then(|| float.ceil() as u64),
+        _ => value.as_integer()?.try_into().ok(),
+    }
 }
 
 #[cfg(test)]

@@ -76,42 +76,75 @@ pub struct Rate {
     pub burst: u32,
 }
 
-/// The unit of a [`Rate`].
+/// The time to which a [`Rate`] refers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RatePeriod {
     Second,
     Minute,
     Hour,
+    /// Any other number of seconds. From cluster version 2.
+    Seconds(u32),
 }
 
 impl RatePeriod {
-    /// Each period in the order of the enum, with its name and its length in seconds.
-    const ALL: [(Self, &str, u64); 3] =
-        [(Self::Second, "s", 1), (Self::Minute, "min", 60), (Self::Hour, "h", 3600)];
+    /// The name and the seconds of each unit, longest first.
+    const UNITS: [(&str, u32); 4] = [("d", 86_400), ("h", 3600), ("min", 60), ("s", 1)];
+    /// Messages per year would wait longer than anyone means them to.
+    pub const MAX_DAYS: u32 = 31;
+
+    /// Parses a unit with an optional count, such as `h` or `10s`.
+    fn parse(text: &str) -> Option<Self> {
+        let (count, unit) = text.split_at(text.find(|it: char| !it.is_ascii_digit())?);
+        let count: u32 = if count.is_empty() { 1 } else { count.parse().ok()? };
+        let (_, seconds) = Self::UNITS.into_iter().find(|(name, _)| *name == unit)?;
+        match count.checked_mul(seconds).filter(|it| (1..=Self::MAX_DAYS * 86_400).contains(it))? {
+            1 => Some(Self::Second),
+            60 => Some(Self::Minute),
+            3600 => Some(Self::Hour),
+            seconds => Some(Self::Seconds(seconds)),
+        }
+    }
+
+    fn seconds(self) -> u32 {
+        match self {
+            Self::Second => 1,
+            Self::Minute => 60,
+            Self::Hour => 3600,
+            Self::Seconds(seconds) => seconds,
+        }
+    }
+}
+
+impl fmt::Display for RatePeriod {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let whole = Self::UNITS.into_iter().find(|(_, unit)| self.seconds().is_multiple_of(*unit));
+        match whole.map_or((1, "s"), |(name, unit)| (self.seconds() / unit, name)) {
+            (1, name) => f.write_str(name),
+            (count, name) => write!(f, "{count}{name}"),
+        }
+    }
 }
 
 impl Rate {
     pub const MAX_COUNT: u32 = 1_000_000;
 
-    /// Parses a count per `s`, `min` or `h`, such as `100/s`. The burst is 1.
+    /// Parses a count per period, such as `100/s`, `100/10s` or `1000/d`. The burst is 1.
     pub fn parse(text: &str) -> Option<Self> {
         let (count, unit) = text.split_once('/')?;
         let count = count.parse().ok().filter(|count| (1..=Self::MAX_COUNT).contains(count))?;
-        let (period, ..) = RatePeriod::ALL.into_iter().find(|(_, name, _)| *name == unit)?;
-        Some(Self { count, period, burst: 1 })
+        Some(Self { count, period: RatePeriod::parse(unit)?, burst: 1 })
     }
 
     /// The average time between two deliveries in nanoseconds, rounded up. The lower of two rates
     /// has the longer interval.
     pub fn interval_nanos(self) -> u64 {
-        let (.., seconds) = RatePeriod::ALL[self.period as usize];
-        (seconds * 1_000_000_000).div_ceil(self.count.max(1).into())
+        (u64::from(self.period.seconds()) * 1_000_000_000).div_ceil(self.count.max(1).into())
     }
 }
 
 impl fmt::Display for Rate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.count, RatePeriod::ALL[self.period as usize].1)
+        write!(f, "{}/{}", self.count, self.period)
     }
 }
 
@@ -169,7 +202,8 @@ pub struct GroupRules {
     pub concurrency: Option<u32>,
     /// Deliveries per group (`x-group-rate`, `x-group-burst`).
     pub rate: Option<Rate>,
-    /// Ready messages per group (`x-group-max-length`). Further publishes are nacked.
+    /// Messages per group that are ready or, from cluster version 2, wait for a retry
+    /// (`x-group-max-length`). Further publishes are nacked.
     pub max_length: Option<u64>,
     /// The size of the group table. It is in the log, so that a later release can change it.
     pub max_groups: u32,
@@ -223,12 +257,14 @@ pub enum WaitReason {
     Rate,
     /// The queue has reached its maximum of unacknowledged messages.
     MaxUnacked,
-    /// Every group with a ready message has reached its concurrency or its rate.
+    /// Every group with a ready message has reached a limit, or is paused or parked.
     Groups,
     /// So many messages wait for a retry that only retries are delivered.
     Retries,
     /// A message could be delivered, but no consumer can receive it.
     Consumers,
+    /// Messages that predate the order of the groups must be finished first.
+    Backlog,
 }
 
 impl WaitReason {
@@ -263,7 +299,7 @@ pub struct GroupTotals {
 impl GroupTotals {
     /// The estimated memory of the group table, in bytes.
     pub fn table_bytes(self) -> u64 {
-        self.groups * 200
+        self.groups * 240
     }
 }
 
@@ -300,6 +336,9 @@ pub struct GroupState {
     /// retries or skips it. It counts as delayed.
     #[serde(default)]
     pub parked: Option<Seq>,
+    /// An operator has stopped its deliveries.
+    #[serde(default)]
+    pub is_paused: bool,
 }
 
 #[cfg(test)]
@@ -322,13 +361,21 @@ mod tests {
 
     #[test]
     fn a_rate_is_a_positive_count_per_unit() {
-        for (text, nanos) in
-            [("3/s", 333_333_334), ("60/min", 1_000_000_000), ("1/h", 36 * 10_u64.pow(11))]
-        {
+        for (text, nanos) in [
+            ("3/s", 333_333_334),
+            ("60/min", 1_000_000_000),
+            ("1/h", 3_600_000_000_000),
+            ("100/10s", 100_000_000),
+            ("1000/d", 86_400_000_000),
+            ("1/90min", 5_400_000_000_000),
+        ] {
             let rate = Rate::parse(text).unwrap();
             assert_eq!((rate.to_string().as_str(), rate.interval_nanos()), (text, nanos));
         }
-        for text in ["", "5", "0/s", "-1/s", "1.5/s", "1000001/s", "5/m", "5/s/s", "/s"] {
+        for text in ["", "5", "0/s", "-1/s", "1.5/s", "1000001/s", "5/m", "5/s/s", "/s"]
+            .into_iter()
+            .chain(["5/10", "5/0s", "5/32d", "5/-1s", "5/9999999999s"])
+        {
             assert_eq!(Rate::parse(text), None, "{text}");
         }
     }

@@ -45,6 +45,8 @@ pub enum Reason {
     NoQueue,
     /// Like `NoQueue`, but it is a reply, whose requester has probably left.
     UnclaimedReply,
+    /// A worker has given up on it, in a queue without a dead letter exchange.
+    Failed,
 }
 
 impl Reason {

@@ -36,6 +36,8 @@ impl Overflow {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Safeguards {
     pub at_delivery_limit: AtLimit,
+    /// A rejection without requeue parks an ordered group too (`x-group-on-dead-letter`).
+    pub parks_rejected: bool,
     pub dead_letters: DeadLetterFallback,
     /// The queue expires only by a default of the node, so it first sets its messages aside.
     pub is_expiry_imposed: bool,
@@ -111,7 +113,8 @@ pub struct DelayedRetry {
     pub max: Millis,
     /// Each further failure multiplies the delay by this, and `basic.nack` with requeue counts as
     /// a failure. With `None`, each one adds `min`, as in RabbitMQ.
-    pub multiplier: Option<u8>,
+    #[serde(with = "stored_multiplier")]
+    pub multiplier: Option<Multiplier>,
     /// By how much a delay may be shorter, from 0 to 100.
     pub jitter_percent: u8,
 }
@@ -132,16 +135,89 @@ impl DelayedRetry {
             RetryType::All => true,
         };
         let failures = delivery_count.max(1);
-        let factor = match self.multiplier {
-            Some(multiplier) => u64::from(multiplier).saturating_pow(failures - 1),
-            None => failures.into(),
+        let delay = match self.multiplier {
+            Some(multiplier) => multiplier.grow(self.min, failures - 1, self.max).0,
+            None => self.min.0.saturating_mul(failures.into()).min(self.max.0),
         };
-        let delay = self.min.0.saturating_mul(factor).min(self.max.0);
         let max_jitter = delay.saturating_mul(self.jitter_percent.min(100).into()) / 100;
         // All members must agree on the jitter. Fibonacci hashing spreads consecutive messages evenly.
         let hash = (seq.0 ^ (u64::from(failures) << 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let jitter = ((u128::from(hash) * u128::from(max_jitter)) >> 64) as u64;
         applies.then_some(Millis(delay - jitter))
+    }
+}
+
+/// The factor by which each failure lengthens a delay. Displays like `2` or `1.5`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Multiplier {
+    /// Replicas must agree on each delay, which rules out floating point.
+    hundredths: u16,
+}
+
+impl Multiplier {
+    /// Rounds to two decimals. `None` unless `factor` is from 1 to 10.
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "in range")]
+    pub fn new(factor: f64) -> Option<Self> {
+        (1.0..=10.0).contains(&factor).then(|| Self { hundredths: (factor * 100.0).round() as u16 })
+    }
+
+    /// `None` for a fraction, which needs cluster version 2.
+    pub fn whole(self) -> Option<u8> {
+        u8::try_from(self.hundredths / 100).ok().filter(|_| self.hundredths.is_multiple_of(100))
+    }
+
+    /// Multiplies `delay` this many `times`, up to `max`.
+    fn grow(self, delay: Millis, times: u32, max: Millis) -> Millis {
+        // In microseconds, so that a small factor lengthens even one millisecond.
+        let [mut micros, max_micros] = [delay, max].map(|it| u128::from(it.0) * 1000);
+        for _ in 0..times {
+            let longer = micros * u128::from(self.hundredths) / 100;
+            if longer <= micros || micros >= max_micros {
+                break;
+            }
+            micros = longer;
+        }
+        Millis(u64::try_from(micros / 1000).unwrap_or(u64::MAX).min(max.0))
+    }
+}
+
+impl std::fmt::Display for Multiplier {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        (f64::from(self.hundredths) / 100.0).fmt(f)
+    }
+}
+
+/// Cluster version 1 stores an optional integer, which encodes like the first two variants.
+mod stored_multiplier {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::Multiplier;
+
+    #[derive(Serialize, Deserialize)]
+    enum Stored {
+        None,
+        Whole(u8),
+        Hundredths(u16),
+    }
+
+    #[expect(clippy::ref_option, clippy::trivially_copy_pass_by_ref, reason = "serde's signature")]
+    pub(super) fn serialize<S: Serializer>(
+        it: &Option<Multiplier>,
+        to: S,
+    ) -> Result<S::Ok, S::Error> {
+        let stored =
+            |it: Multiplier| it.whole().map_or(Stored::Hundredths(it.hundredths), Stored::Whole);
+        it.map_or(Stored::None, stored).serialize(to)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<Option<Multiplier>, D::Error> {
+        Ok(match Stored::deserialize(from)? {
+            Stored::None => None,
+            Stored::Whole(factor) => Some(Multiplier { hundredths: u16::from(factor) * 100 }),
+            Stored::Hundredths(hundredths) => Some(Multiplier { hundredths }),
+        })
     }
 }
 
@@ -252,10 +328,14 @@ mod tests {
     fn a_retry_delay_grows_linearly_or_by_its_multiplier_up_to_the_maximum() {
         assert_eq!(delays(LINEAR), [10, 10, 20, 30, 40, 45]);
         assert_eq!(
-            delays(DelayedRetry { multiplier: Some(2), ..LINEAR }),
+            delays(DelayedRetry { multiplier: Multiplier::new(2.0), ..LINEAR }),
             [10, 10, 20, 40, 45, 45]
         );
-        assert_eq!(delays(DelayedRetry { multiplier: Some(1), ..LINEAR }), [10; 6]);
+        assert_eq!(delays(DelayedRetry { multiplier: Multiplier::new(1.0), ..LINEAR }), [10; 6]);
+        let fractional = DelayedRetry { multiplier: Multiplier::new(1.5), ..LINEAR };
+        assert_eq!(delays(fractional)[..4], [10, 10, 15, 22]);
+        assert_eq!(crate::codec::decode(&crate::codec::encode(&fractional)), Ok(fractional));
+        assert_eq!(fractional.multiplier.unwrap().to_string(), "1.5");
         assert_eq!(delays(DelayedRetry { max: Millis(5), ..LINEAR }), [5; 6]);
     }
 

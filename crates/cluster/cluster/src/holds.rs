@@ -142,6 +142,8 @@ mod tests {
             members: nodes.iter().filter(|_| !is_classic).map(member).collect(),
             delayed_exchange: None,
             is_paused: false,
+            paused_groups: <_>::default(),
+            overrides: <_>::default(),
             conversion: None,
         }
     }

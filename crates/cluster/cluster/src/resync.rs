@@ -192,6 +192,8 @@ mod tests {
                 journal: None,
                 delayed_exchange: None,
                 is_paused: false,
+                paused_groups: <_>::default(),
+                overrides: <_>::default(),
                 conversion: None,
                 members: vec![member(1, MemberStage::Started), member(2, stage)],
             };

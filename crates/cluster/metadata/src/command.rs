@@ -129,6 +129,19 @@ pub enum Command {
         name: Name,
         paused: bool,
     },
+    /// Pauses or resumes the deliveries of the messages with one group key.
+    SetGroupPaused {
+        vhost: Name,
+        name: Name,
+        group: String,
+        paused: bool,
+    },
+    /// Sets [overrides](crate::overrides) of a queue, and removes those that are `null`.
+    ChangeQueue {
+        vhost: Name,
+        name: Name,
+        changes: serde_json::Map<String, serde_json::Value>,
+    },
     /// Replaces any earlier claim to the client ID, and returns the state that its session has stored.
     /// From cluster version 2, it must be [fenced](Self::Fenced) to replace a will.
     ClaimClientId(ClientClaim),

@@ -7,6 +7,7 @@ use serde_json::{Map, Value};
 use crate::command::DeclareQueue;
 use crate::objects::policy::Policy;
 use crate::objects::queue::{Location, Queue, QueueKind};
+use crate::scheduling::HISTORY_LENGTH;
 use crate::state::State;
 
 pub const MODE_KEY: &str = "ha-mode";
@@ -82,13 +83,32 @@ impl State {
         self.within_nodes(copies).max(copies.min(MIN_GROUP_SIZE))
     }
 
-    /// Whether a classic queue should become a Raft group, and enough nodes can store one. `default` is
-    /// `classic_queue.group_size`.
+    /// Whether a classic queue should become a Raft group: for copies that enough nodes can store, or
+    /// for its history. `default` is `classic_queue.group_size`.
     pub fn needs_conversion(&self, queue: &Queue, default: u64) -> bool {
-        self.is_convertible(queue)
+        let needs_copies = self.is_convertible(queue)
             && self.version() >= V2
             && self.storing_node_count() >= MIN_GROUP_SIZE
-            && self.target_copies(queue, default) > 1
+            && self.target_copies(queue, default) > 1;
+        needs_copies || self.lacks_group_for_history(queue)
+    }
+
+    /// Whether a classic queue should become a Raft group, even if that cannot grow.
+    pub fn lacks_group_for_history(&self, queue: &Queue) -> bool {
+        self.is_convertible(queue) && self.keeps_history(queue)
+    }
+
+    /// Whether a queue has the Raft group that a history needs, or can get one.
+    pub fn can_keep_history(&self, queue: &Queue) -> bool {
+        queue.has_raft_group() || (self.is_convertible(queue) && may_have_copies(&queue.name, true))
+    }
+
+    /// Whether a history is configured. This is cheap for a queue that has none.
+    pub fn keeps_history(&self, queue: &Queue) -> bool {
+        let policies = self.vhosts.get(&queue.vhost).map_or_default(|it| it.policies_of(queue));
+        let mut definitions = policies.into_iter().flatten().map(|it| &it.definition);
+        (queue.sets("x-history-length") || definitions.any(|it| it.contains_key(HISTORY_LENGTH)))
+            && self.effective_queue(queue).history_length.is_some()
     }
 
     /// Whether a queue is durable and stored only on its home node, and not in a journal that an

@@ -6,6 +6,8 @@
 //!  stream retention    policy, then argument; at most the operator policy
 //!  other settings      argument, then operator policy, then policy
 //! ```
+//!
+//! An [override](crate::overrides) takes the place of both the argument and the policy.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -57,6 +59,8 @@ pub struct QueueSettings {
     pub consumer_timeout: Option<Millis>,
     /// `None` enqueues every message.
     pub deduplication: Option<Deduplication>,
+    /// The number of settled messages to remember, once the queue has a Raft group.
+    pub history_length: Option<u32>,
     /// `None` for streams, and before cluster version 2.
     pub safeguards: Option<Safeguards>,
     pub policy: Option<Name>,
@@ -116,13 +120,17 @@ impl State {
                 settings
             };
         }
-        let mut settings = resolve_settings(queue, policy, operator);
+        let understood =
+            (!self.has_safeguards()).then(|| scheduling::as_in_version_1(queue)).flatten();
+        let mut settings = resolve_settings(understood.as_ref().unwrap_or(queue), policy, operator);
         if self.has_safeguards() && queue.kind.capabilities().destructive_reads {
             settings.skipped_policy = vhost.skipped_policy(queue).map(|it| Name::clone(&it.name));
             settings.safeguards = Some(safeguards::resolve(queue, &settings));
             let (retry, policy) =
                 (&mut settings.scheduling.retry, &settings.effective_policy_definition);
             *retry = retry.or_else(|| scheduling::default_retry(queue, policy));
+            settings.history_length =
+                scheduling::history_length(queue, policy).filter(|_| self.can_keep_history(queue));
         }
         settings
     }
@@ -292,9 +300,10 @@ fn resolve_settings(
     let [regular, operator] =
         [policy, operator_policy].map(|policy| policy.map_or(&empty, |policy| &policy.definition));
     let mut definition = policy.map_or_default(|policy| policy.definition_for(queue));
+    definition.retain(|key, _| !queue.overrides.contains_key(key));
     merge_operator_policy(&mut definition, operator);
     let number = |argument: &str, key: &str| {
-        let argument = arguments::integer(arguments, argument);
+        let argument = queue.own_integer(argument);
         let policy = definition.get(key).and_then(Value::as_i64);
         [argument, policy].into_iter().flatten().filter_map(|value| u64::try_from(value).ok()).min()
     };
@@ -307,8 +316,8 @@ fn resolve_settings(
     let has_default_limit = kind.capabilities().default_delivery_limit
         || scheduling.retry.is_some_and(|retry| retry.multiplier.is_some());
     // An explicit negative limit disables the default.
-    let has_explicit_limit = arguments::integer(arguments, "x-delivery-limit").is_some()
-        || definition.contains_key("delivery-limit");
+    let has_explicit_limit =
+        queue.sets("x-delivery-limit") || definition.contains_key("delivery-limit");
     let overflow = match kind {
         QueueKind::Classic => text("x-overflow", "overflow"),
         // For quorum queues, the policy takes precedence over the argument.
@@ -354,6 +363,7 @@ fn resolve_settings(
             .filter(|_| kind.capabilities().destructive_reads),
         deduplication: deduplication::resolve(kind, arguments, regular, operator)
             .filter(|_| kind.capabilities().deduplication),
+        history_length: None,
         safeguards: None,
         skipped_policy: None,
         policy: policy.map(|policy| Name::clone(&policy.name)),

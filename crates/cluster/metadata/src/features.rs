@@ -3,9 +3,9 @@
 //! The node that proposes a command checks the version. That suffices, because it never decreases.
 
 use crate::command::Command;
-use crate::copies;
 use crate::refusal::{Refusal, Result};
 use crate::state::State;
+use crate::{copies, scheduling};
 
 /// A command, field or value that older releases do not know.
 #[derive(Debug, Clone, Copy)]
@@ -19,6 +19,21 @@ pub(crate) struct Feature {
 
 /// The features above the initial version, newest first.
 const FEATURES: &[Feature] = &[
+    Feature {
+        name: "changes of queue settings and pauses of groups",
+        version: model::version::V2,
+        is_used_by: |command| {
+            matches!(command, Command::ChangeQueue { .. } | Command::SetGroupPaused { .. })
+        },
+    },
+    Feature {
+        name: scheduling::V2_SETTINGS,
+        version: model::version::V2,
+        is_used_by: |command| {
+            matches!(command, Command::PutPolicy(it) | Command::PutOperatorPolicy(it)
+                if scheduling::needs_version_2(&it.definition))
+        },
+    },
     Feature {
         name: "conversions of classic queues",
         version: model::version::V2,
@@ -73,14 +88,20 @@ impl State {
     /// # Errors
     /// 406 (HTTP 400), naming the feature.
     pub fn check_features(&self, command: &Command) -> Result {
-        match command.required_feature() {
-            Some(Feature { name, version, .. }) if version > self.version() => {
-                Err(Refusal::precondition(format!(
-                    "{name} are not available until the upgrade is finalised; upgrade all nodes, \
-                     and run `leveretctl enable_feature_flag all`"
-                )))
-            }
-            _ => Ok(()),
+        command.required_feature().map_or(Ok(()), |it| self.require_version(it.version, it.name))
+    }
+
+    /// Checks that the cluster has reached the `version` that adds `features`, a plural noun.
+    ///
+    /// # Errors
+    /// 406 (HTTP 400).
+    pub fn require_version(&self, version: u8, features: &str) -> Result {
+        if version <= self.version() {
+            return Ok(());
         }
+        Err(Refusal::precondition(format!(
+            "{features} are not available until the upgrade is finalised; upgrade all nodes, and \
+             run `leveretctl enable_feature_flag all`"
+        )))
     }
 }

@@ -28,6 +28,7 @@ pub mod effective;
 pub mod interval;
 pub mod json;
 pub mod limits;
+pub mod overrides;
 pub mod pattern;
 pub mod scheduling;
 pub mod state;
@@ -52,6 +53,7 @@ mod fixture;
 mod ids;
 mod quoted;
 mod safeguards;
+mod spelling;
 #[cfg(test)]
 mod tests;
 

@@ -163,7 +163,7 @@ impl State {
     /// 406 (HTTP 400) if a limit is reached and the command would use more, or for such an argument.
     pub fn check_limits(&self, command: &Command, limits: Limits, capacity: usize) -> Result {
         if let Command::DeclareQueue(declare) = command {
-            self.check_scheduling_arguments(declare)?;
+            self.check_scheduling_arguments(declare, limits)?;
         }
         if matches!(limits, Limits::Client) {
             self.check_matching_work(command)?;
@@ -316,7 +316,8 @@ impl Footprint for Exchange {
 impl Footprint for Queue {
     /// Counts only unusually large arguments, because queues have a capacity of their own.
     fn footprint(&self) -> usize {
-        2 * table_size(&self.arguments).bytes.saturating_sub(ORDINARY_ARGUMENTS_BYTES)
+        let paused: usize = self.paused_groups.iter().map(|key| 64 + key.len()).sum();
+        2 * table_size(&self.arguments).bytes.saturating_sub(ORDINARY_ARGUMENTS_BYTES) + paused
     }
 
     fn queue_bytes(&self) -> usize {

@@ -55,9 +55,10 @@ impl Command {
             Self::DeclareExchange(put) => named("exchange", &put.name, Some(&put.vhost)),
             Self::DeleteExchange { vhost, name, .. } => named("exchange", name, Some(vhost)),
             Self::DeclareQueue(put) => named("queue", &put.name, Some(&put.vhost)),
-            Self::DeleteQueue { vhost, name, .. } | Self::SetQueuePaused { vhost, name, .. } => {
-                named("queue", name, Some(vhost))
-            }
+            Self::DeleteQueue { vhost, name, .. }
+            | Self::SetQueuePaused { vhost, name, .. }
+            | Self::SetGroupPaused { vhost, name, .. }
+            | Self::ChangeQueue { vhost, name, .. } => named("queue", name, Some(vhost)),
             Self::Bind(put) => {
                 ObjectName::binding(&put.source, put.destination.name(), Some(&put.vhost))
             }

@@ -81,7 +81,10 @@ pub fn place(
     let kind = requested_kind(&arguments);
     let size = match kind {
         QueueKind::Classic => {
-            Some(state.initial_copies(declare, defaults.classic_group_size)).filter(|it| *it > 1)
+            let has_history =
+                arguments.contains_key("x-history-length") && state.may_start_in_group(declare);
+            Some(state.initial_copies(declare, defaults.classic_group_size))
+                .filter(|it| *it > 1 || has_history)
         }
         QueueKind::Quorum | QueueKind::Stream => {
             Some(declared_size(state, vhost, name, &arguments, defaults.group_size))

@@ -55,13 +55,17 @@ impl State {
 /// The safeguards of a classic or quorum queue, without those that depend on the node.
 pub(crate) fn resolve(queue: &Queue, settings: &QueueSettings) -> Safeguards {
     let policy = &settings.effective_policy_definition;
+    // An operator who changes the limit of a running queue has not chosen to drop messages.
     let is_limit_chosen = arguments::integer(&queue.arguments, "x-delivery-limit").is_some()
         || policy.contains_key("delivery-limit");
     let strategy = arguments::string(&queue.arguments, "x-dead-letter-strategy");
     let strategy = strategy.as_deref().or_else(|| policy.get("dead-letter-strategy")?.as_str());
     let has_exchange = settings.dead_letter_exchange.is_some();
+    let is_ordered = scheduling::is_ordered(queue);
+    let choice = is_ordered.then(|| scheduling::chooses_parking(queue, policy)).flatten();
     Safeguards {
-        at_delivery_limit: match (scheduling::is_ordered(queue) && !has_exchange, is_limit_chosen) {
+        parks_rejected: choice == Some(true),
+        at_delivery_limit: match (choice.unwrap_or(is_ordered && !has_exchange), is_limit_chosen) {
             (true, _) => AtLimit::Park,
             (false, true) => AtLimit::Discard,
             (false, false) => AtLimit::SetAside,

@@ -1,4 +1,5 @@
-//! The arguments and policy keys that configure back-off, delivery limits and message groups.
+//! The arguments and policy keys that configure back-off, delivery limits, message groups and the
+//! history.
 //!
 //! A policy key is the argument's name without `x-`. Version 0.3.0 stored these arguments with any
 //! value, so an argument that a declaration would be refused for counts as unset.
@@ -6,13 +7,14 @@
 use std::fmt::{self, Display};
 
 use amq_protocol_types::{AMQPValue, FieldTable};
-use model::scheduling::{GroupBy, GroupMode, GroupRules, Grouping, Rate, Scheduling};
-use model::settings::{DelayedRetry, RetryType};
+use model::scheduling::{GroupBy, GroupMode, GroupRules, Grouping, Rate, RatePeriod, Scheduling};
+use model::settings::{DelayedRetry, Multiplier, RetryType};
 use model::time::Millis;
 use serde_json::{Map, Value};
 
 use crate::arguments;
 use crate::objects::queue::{Queue, QueueKind};
+use crate::overrides::NONE;
 use crate::refusal::{Refusal, Result};
 
 // RabbitMQ's keys, which it accepts with any value as arguments.
@@ -35,6 +37,12 @@ const GROUP_CONCURRENCY: &str = "group-concurrency";
 const GROUP_RATE: &str = "group-rate";
 const GROUP_BURST: &str = "group-burst";
 const GROUP_MAX_LENGTH: &str = "group-max-length";
+const ON_DEAD_LETTER: &str = "group-on-dead-letter";
+pub(crate) const HISTORY_LENGTH: &str = "history-length";
+
+/// The settings for which [`needs_version_2`] holds.
+pub(crate) const V2_SETTINGS: &str =
+    "history-length, group-on-dead-letter, fractional multipliers and rates for other periods";
 
 /// The jitter of a back-off that has a multiplier.
 const DEFAULT_JITTER_PERCENT: u8 = 20;
@@ -44,18 +52,20 @@ const DEFAULT_JITTER_PERCENT: u8 = 20;
 pub(crate) enum Values {
     /// From the first number to the second.
     Integer(u32, u32),
+    Multiplier,
     Rate,
     GroupBy,
-    GroupMode,
+    Either(&'static str, &'static str),
 }
 
 impl Values {
     pub(crate) fn contains(self, value: &Value) -> bool {
         match self {
             Self::Integer(min, max) => to_integer(value).is_some_and(|n| (min..=max).contains(&n)),
+            Self::Multiplier => to_multiplier(value).is_some(),
             Self::Rate => to_rate(value).is_some(),
             Self::GroupBy => value.as_str().and_then(GroupBy::parse).is_some(),
-            Self::GroupMode => value.as_str().and_then(GroupMode::parse).is_some(),
+            Self::Either(first, second) => value == first || value == second,
         }
     }
 }
@@ -64,14 +74,19 @@ impl Display for Values {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Integer(min, max) => write!(f, "an integer from {min} to {max}"),
-            Self::Rate => {
-                write!(f, "a count from 1 to {} per s, min or h, such as 100/s", Rate::MAX_COUNT)
-            }
+            Self::Multiplier => f.write_str("a number from 1 to 10"),
+            Self::Rate => write!(
+                f,
+                "a count from 1 to {} per period of up to {} days, such as 100/s, 100/10s, 5/min, \
+                 60/h or 1000/d",
+                Rate::MAX_COUNT,
+                RatePeriod::MAX_DAYS
+            ),
             Self::GroupBy => f.write_str(
                 "header:NAME, routing-key, property:correlation_id, property:type, \
                  property:app_id or property:user_id",
             ),
-            Self::GroupMode => f.write_str("ordered or fair"),
+            Self::Either(first, second) => write!(f, "{first} or {second}"),
         }
     }
 }
@@ -84,17 +99,19 @@ pub(crate) struct Key {
 
 /// An argument follows those that it requires, so that an error names the cause.
 pub(crate) const KEYS: &[Key] = &[
-    Key { argument: MULTIPLIER_ARGUMENT, values: Values::Integer(1, 10) },
+    Key { argument: MULTIPLIER_ARGUMENT, values: Values::Multiplier },
     Key { argument: "x-delayed-retry-jitter", values: Values::Integer(0, 100) },
     Key { argument: "x-delivery-rate", values: Values::Rate },
     Key { argument: "x-delivery-burst", values: Values::Integer(1, Rate::MAX_COUNT) },
     Key { argument: "x-max-unacked", values: Values::Integer(1, u32::MAX) },
     Key { argument: "x-group-by", values: Values::GroupBy },
-    Key { argument: "x-group-mode", values: Values::GroupMode },
+    Key { argument: "x-group-mode", values: Values::Either("ordered", "fair") },
     Key { argument: "x-group-concurrency", values: Values::Integer(1, u32::MAX) },
     Key { argument: "x-group-rate", values: Values::Rate },
     Key { argument: "x-group-burst", values: Values::Integer(1, Rate::MAX_COUNT) },
     Key { argument: "x-group-max-length", values: Values::Integer(1, u32::MAX) },
+    Key { argument: "x-group-on-dead-letter", values: Values::Either("park", "continue") },
+    Key { argument: "x-history-length", values: Values::Integer(1, model::history::MAX_LENGTH) },
 ];
 
 impl Key {
@@ -103,7 +120,7 @@ impl Key {
         KEYS.iter().find(|key| key.name() == name)
     }
 
-    fn name(&self) -> &'static str {
+    pub(crate) fn name(&self) -> &'static str {
         self.argument.trim_start_matches("x-")
     }
 
@@ -129,7 +146,7 @@ impl Key {
         )?;
         require(
             kind.capabilities().destructive_reads,
-            "only classic and quorum queues limit and retry deliveries",
+            "only classic and quorum queues limit, retry and record deliveries",
         )?;
         require(self.values.contains(value), &format!("expected {}", self.values))?;
         let min = arguments::integer(table, RETRY_MIN_ARGUMENT).filter(|min| *min > 0);
@@ -152,6 +169,7 @@ impl Key {
             BURST => require_key(RATE),
             GROUP_BURST => require_key(GROUP_RATE),
             GROUP_MODE | GROUP_RATE | GROUP_MAX_LENGTH => require_key(GROUP_BY),
+            ON_DEAD_LETTER => require(has_ordered_groups(valid), "it requires ordered groups"),
             GROUP_CONCURRENCY => require_key(GROUP_BY).and(require(
                 value.as_u64() == Some(1) || is_fair(valid),
                 "expected 1 in ordered mode; set x-group-mode to fair to allow more",
@@ -169,13 +187,61 @@ fn to_rate(value: &Value) -> Option<Rate> {
     Rate::parse(value.as_str()?)
 }
 
+/// Accepts a string too, because some clients cannot put a float into a table.
+fn to_multiplier(value: &Value) -> Option<Multiplier> {
+    Multiplier::new(value.as_f64().or_else(|| value.as_str()?.parse().ok())?)
+}
+
+/// Whether a node of 0.4.0 would refuse or ignore any of these `settings`, which are by policy key.
+pub(crate) fn needs_version_2(settings: &Map<String, Value>) -> bool {
+    settings.iter().any(|(key, value)| is_from_version_2(key, value))
+}
+
+/// `queue` without the arguments that a node of 0.4.0 ignores, if it has any. Version 0.3.0 stored them.
+pub(crate) fn as_in_version_1(queue: &Queue) -> Option<Queue> {
+    let mut valid = parse(&queue.arguments, queue.kind).valid;
+    valid.retain(|key, value| is_from_version_2(key, value));
+    (!valid.is_empty()).then(|| {
+        let mut arguments = queue.arguments.inner().clone();
+        arguments.retain(|name, _| !valid.contains_key(name.as_str().trim_start_matches("x-")));
+        Queue { arguments: arguments.into(), ..queue.clone() }
+    })
+}
+
+fn is_from_version_2(key: &str, value: &Value) -> bool {
+    let is_new_rate = |text: &str| !["/s", "/min", "/h"].iter().any(|unit| text.ends_with(unit));
+    match key {
+        MULTIPLIER => !value.is_u64() && to_multiplier(value).is_some(),
+        RATE | GROUP_RATE => to_rate(value).and(value.as_str()).is_some_and(is_new_rate),
+        key => key == ON_DEAD_LETTER || key == HISTORY_LENGTH,
+    }
+}
+
+/// A setting as the effective settings would show it, for comparisons with those.
+pub fn normalize(key: &str, value: &Value) -> String {
+    let parsed = match key {
+        MULTIPLIER => to_multiplier(value).map(|it| it.to_string()),
+        RATE | GROUP_RATE => to_rate(value).map(|it| it.to_string()),
+        "delivery-limit" if value.as_i64().is_some_and(i64::is_negative) => Some(NONE.to_owned()),
+        RETRY_TYPE if value == "disabled" => Some(NONE.to_owned()),
+        _ => value.as_str().map(str::to_owned),
+    };
+    parsed.unwrap_or_else(|| value.to_string())
+}
+
 fn is_fair(settings: &Map<String, Value>) -> bool {
     settings.get(GROUP_MODE).and_then(Value::as_str) == Some(GroupMode::Fair.as_str())
 }
 
-fn to_json(value: &AMQPValue) -> Value {
+/// Converts a number or a string. Any other argument becomes `null`.
+pub fn to_json(value: &AMQPValue) -> Value {
     let text = || std::str::from_utf8(arguments::as_bytes(value)?).ok().map(Value::from);
-    arguments::as_integer(value).map(Value::from).or_else(text).unwrap_or_default()
+    match *value {
+        AMQPValue::Float(number) => number.into(),
+        AMQPValue::Double(number) => number.into(),
+        AMQPValue::DecimalValue(it) => (f64::from(it.value) / 10_f64.powi(it.scale.into())).into(),
+        _ => arguments::as_integer(value).map(Value::from).or_else(text).unwrap_or_default(),
+    }
 }
 
 /// The arguments of a queue that are in [`KEYS`].
@@ -199,12 +265,17 @@ fn parse(table: &FieldTable, kind: QueueKind) -> Parsed {
     parsed
 }
 
-/// Validates the arguments of `object`, a new queue.
+/// Validates the arguments of `object`, a new queue, and returns them by policy key.
 ///
 /// # Errors
 /// 406 if a value or a combination is invalid, or if the queue type lacks the feature.
-pub(crate) fn check(object: &impl Display, table: &FieldTable, kind: QueueKind) -> Result {
-    let Some((key, advice)) = parse(table, kind).invalid.into_iter().next() else { return Ok(()) };
+pub(crate) fn check(
+    object: &impl Display,
+    table: &FieldTable,
+    kind: QueueKind,
+) -> Result<Map<String, Value>> {
+    let Parsed { valid, invalid } = parse(table, kind);
+    let Some((key, advice)) = invalid.first() else { return Ok(valid) };
     Err(Refusal::precondition(format!("invalid arg '{key}' for {object}: {advice}")))
 }
 
@@ -238,7 +309,8 @@ pub(crate) fn check_policy(definition: &Map<String, Value>) -> Result<(), String
     if (has(GROUP_BY) || has(GROUP_MODE)) && !is_fair(definition) {
         return Err(format!(
             "{GROUP_MODE} must be fair in a policy with {GROUP_BY} or {GROUP_MODE}, because \
-             another policy could replace it. For ordered groups, declare the queue with x-{GROUP_BY}"
+             another policy could replace it. For ordered groups, declare the queue with x-{GROUP_BY}, \
+             or use `leveretctl change_queue`"
         ));
     }
     Ok(())
@@ -259,7 +331,28 @@ pub(crate) fn lowest_rate(sources: [&Map<String, Value>; 2]) -> Map<String, Valu
 
 /// Whether `queue` has message groups in `ordered` mode, which no policy can change.
 pub fn is_ordered(queue: &Queue) -> bool {
-    has_ordered_groups(&parse(&queue.arguments, queue.kind).valid)
+    has_ordered_groups(&own_settings(queue))
+}
+
+pub(crate) fn declares_order(table: &FieldTable, kind: QueueKind) -> bool {
+    has_ordered_groups(&parse(table, kind).valid)
+}
+
+/// The valid arguments of a queue with its overrides, by policy key.
+fn own_settings(queue: &Queue) -> Map<String, Value> {
+    let mut settings = parse(&queue.arguments, queue.kind).valid;
+    queue.apply_overrides(&mut settings);
+    settings
+}
+
+/// Whether an ordered queue parks a group instead of continuing without a message. `None` unless it
+/// has chosen.
+pub(crate) fn chooses_parking(queue: &Queue, policy: &Map<String, Value>) -> Option<bool> {
+    Some(Sources { own: own_settings(queue), policy }.first(ON_DEAD_LETTER)? == "park")
+}
+
+pub(crate) fn history_length(queue: &Queue, policy: &Map<String, Value>) -> Option<u32> {
+    Sources { own: own_settings(queue), policy }.all(HISTORY_LENGTH).filter_map(to_integer).min()
 }
 
 fn has_ordered_groups(arguments: &Map<String, Value>) -> bool {
@@ -271,7 +364,7 @@ pub(crate) fn resolve(queue: &Queue, policy: &Map<String, Value>) -> Scheduling 
     if queue.is_internal() || !queue.kind.capabilities().destructive_reads {
         return Scheduling::default();
     }
-    let sources = Sources { own: parse(&queue.arguments, queue.kind).valid, policy };
+    let sources = Sources { own: own_settings(queue), policy };
     let limits = lowest_rate([&sources.own, policy]);
     let burst = limits.get(BURST).and_then(to_integer).unwrap_or(1);
     Scheduling {
@@ -286,10 +379,11 @@ pub(crate) fn resolve(queue: &Queue, policy: &Map<String, Value>) -> Scheduling 
 /// The back-off of a queue for which [`resolve`] finds none. An ordered queue would otherwise use up
 /// its delivery limit within milliseconds of an outage.
 pub(crate) fn default_retry(queue: &Queue, policy: &Map<String, Value>) -> Option<DelayedRetry> {
-    let own = Some(parse(&queue.arguments, queue.kind).valid).filter(has_ordered_groups)?;
+    let own = Some(own_settings(queue)).filter(has_ordered_groups)?;
     let mut policy = policy.clone();
     for (key, default) in [(RETRY_MIN, 1_000), (RETRY_MAX, 60_000), (MULTIPLIER, 2)] {
-        if !queue.arguments.contains_key(&format!("x-{key}")) {
+        if !queue.arguments.contains_key(&format!("x-{key}")) && !queue.overrides.contains_key(key)
+        {
             policy.entry(key).or_insert(default.into());
         }
     }
@@ -313,18 +407,17 @@ impl Sources<'_> {
 
     fn retry(&self, queue: &Queue) -> Option<DelayedRetry> {
         let small = |key: &str| u8::try_from(self.first(key)?.as_u64()?).ok();
-        let multiplier = small(MULTIPLIER);
+        let multiplier = self.first(MULTIPLIER).and_then(to_multiplier);
         if multiplier.is_none() && !queue.kind.capabilities().linear_retry {
             return None;
         }
         let delays = |argument: &str, key: &str| {
-            let own = arguments::integer(&queue.arguments, argument);
-            let own = own.and_then(|delay| u64::try_from(delay).ok());
+            let own = queue.own_integer(argument).and_then(|delay| u64::try_from(delay).ok());
             own.into_iter().chain(self.policy.get(key).and_then(Value::as_u64))
         };
         let own_type = arguments::string(&queue.arguments, RETRY_TYPE_ARGUMENT);
-        let retry_type = match own_type.as_deref().or_else(|| self.policy.get(RETRY_TYPE)?.as_str())
-        {
+        let own_type = queue.overrides.get(RETRY_TYPE).map_or(own_type.as_deref(), Value::as_str);
+        let retry_type = match own_type.or_else(|| self.policy.get(RETRY_TYPE)?.as_str()) {
             Some(name) => RetryType::parse(name)?,
             None => multiplier.and(Some(RetryType::Failed))?,
         };

@@ -82,6 +82,12 @@ impl State {
             Command::SetQueuePaused { vhost, name, paused } => {
                 self.set_queue_paused(&vhost, &name, paused, out)?;
             }
+            Command::SetGroupPaused { vhost, name, group, paused } => {
+                self.set_group_paused(&vhost, &name, group, paused, out)?;
+            }
+            Command::ChangeQueue { vhost, name, changes } => {
+                self.change_queue(&vhost, &name, changes, out)?;
+            }
             Command::Fenced { claim, command } => {
                 self.check_claim(&claim)?;
                 self.apply_into(*command, out)?;

@@ -61,6 +61,7 @@ use model::address::{ClientAddress, qualified_node_name};
 use model::counters::{GlobalCounters, QueueExchangeCounter};
 use model::groups::ParkedAction;
 use model::id::{NodeId, QueueId, Seq};
+use model::scheduling::GroupId;
 use model::stream::{OffsetCommand, OffsetReply};
 use queue_shard::command::MoveStep;
 
@@ -463,6 +464,16 @@ impl admin_api::AdminApi for AdminBackend {
         seqs: Vec<Seq>,
     ) -> Answer<'a, Vec<Seq>> {
         Box::pin(moves::change(&self.node, user, queue, MoveStep::Parked(action), seqs))
+    }
+
+    fn end_delays<'a>(
+        &'a self,
+        user: &'a Principal,
+        queue: &'a Queue,
+        group: Option<GroupId>,
+        seqs: Vec<Seq>,
+    ) -> Answer<'a, Vec<Seq>> {
+        Box::pin(moves::change(&self.node, user, queue, MoveStep::EndDelay(group), seqs))
     }
 
     fn stream_offsets(&self, queue: QueueId, command: OffsetCommand) -> Answer<'_, OffsetReply> {

@@ -95,6 +95,13 @@ fn describe(state: &State, command: &Command) -> Option<String> {
             let verb = if *paused { "pause" } else { "resume" };
             format!("{verb} queue {name:?} in vhost {vhost:?}")
         }
+        Command::SetGroupPaused { vhost, name, group, paused } => {
+            let verb = if *paused { "pause" } else { "resume" };
+            format!("{verb} group {group:?} of queue {name:?} in vhost {vhost:?}")
+        }
+        Command::ChangeQueue { vhost, name, changes } => {
+            format!("change queue {name:?} in vhost {vhost:?}: {}", serde_json::json!(changes))
+        }
         Command::PutPermission(new) => format!(
             "set permissions of user {:?} in vhost {:?}: configure {:?}, write {:?}, read {:?}",
             new.user, new.vhost, new.configure, new.write, new.read

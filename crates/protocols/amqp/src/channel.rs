@@ -7,6 +7,8 @@
 //!    └───────────────────┴────────────────────────────────┘
 //! ```
 
+use std::collections::BTreeSet;
+
 use amqp_codec::content::MessageAssembler;
 use client_api::request::{ChannelId, Outcome, Request, Unsettled};
 use client_api::status::ChannelCounts;
@@ -51,6 +53,8 @@ pub(crate) struct Channel {
     /// The last delivery tag.
     pub(crate) last_tag: u64,
     pub(crate) unsettled: UnsettledMap,
+    /// The latest tags that job commands have settled. Many libraries settle each delivery themselves.
+    pub(crate) reported: BTreeSet<u64>,
     /// May include deliveries that were settled since the list was last pruned.
     pub(crate) ack_deadlines: Vec<AckDeadline>,
     /// The length of `ack_deadlines` above which it is pruned.

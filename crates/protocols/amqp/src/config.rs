@@ -58,6 +58,7 @@ pub fn server_properties(
         "per_consumer_qos",
         "direct_reply_to",
         "message_groups",
+        "job_commands",
     ] {
         capabilities.insert(name.into(), AMQPValue::Boolean(true));
     }

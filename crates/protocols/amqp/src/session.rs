@@ -11,6 +11,7 @@ mod close;
 mod connection;
 mod content;
 mod event;
+mod jobs;
 mod malformed;
 mod method;
 mod reply;

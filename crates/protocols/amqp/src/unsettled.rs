@@ -123,7 +123,17 @@ impl UnsettledMap {
     }
 
     pub(crate) fn contains(&self, tag: u64) -> bool {
-        self.find(tag).is_some_and(|index| self.entries[index].message.is_some())
+        self.get(tag).is_some()
+    }
+
+    pub(crate) fn get(&self, tag: u64) -> Option<Unsettled> {
+        self.entries[self.find(tag)?].message
+    }
+
+    /// The highest tag below `tag`.
+    pub(crate) fn last_before(&self, tag: u64) -> Option<u64> {
+        let earlier = self.entries.range(..self.entries.partition_point(|entry| entry.tag < tag));
+        earlier.rev().find(|entry| entry.message.is_some()).map(|entry| entry.tag)
     }
 
     /// The tags of a consumer's unsettled deliveries.

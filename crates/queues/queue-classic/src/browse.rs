@@ -23,6 +23,7 @@ impl ClassicQueue {
         for entry in &mut batch.entries {
             let is_journalled = self.bodies.get(entry.seq).is_none_or(|body| body.journalled);
             entry.arrived_at = self.state_machine.arrived_at(entry.seq);
+            entry.error = self.state_machine.last_error(entry.seq).map(str::to_owned);
             entry.is_durable = is_journalled && !self.spilled.contains(entry.seq);
         }
         let uncached = batch.entries.iter().filter(|entry| entry.message.is_none());

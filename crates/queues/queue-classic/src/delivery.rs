@@ -58,12 +58,8 @@ impl ClassicQueue {
 
     fn send(&mut self, cx: &mut ShardContext, pending: PendingDelivery, message: Message) {
         let PendingDelivery { seq, redelivered, delivery_count, recipient, .. } = pending;
-        let message = queue_shard::delivery::prepare(
-            message,
-            self.state_machine.settings(),
-            0,
-            delivery_count,
-        );
+        let message =
+            queue_shard::delivery::prepare(message, &self.state_machine, seq, 0, delivery_count);
         match recipient {
             Recipient::Consumer(id) => {
                 let Some(Consumer { outbox, spec, .. }) = self.holders.consumer(id) else {

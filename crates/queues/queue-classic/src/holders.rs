@@ -306,6 +306,9 @@ impl ClassicQueue {
         }
         let MoveCommand { connection, step, mut seqs } = command;
         self.stats.last_used_at = cx.now;
+        if let MoveStep::EndDelay(group) = step {
+            seqs = self.state_machine.retry_now(cx.now, group, seqs, &mut cx.effects);
+        }
         seqs.retain(|&seq| {
             let is_held = self.holders.acquired_by(seq) == Some(connection);
             match step {
@@ -328,6 +331,7 @@ impl ClassicQueue {
                     let remove = CoreCommand::DeleteMessage { seq };
                     self.state_machine.apply(cx.now, remove, &mut cx.effects) == CoreReply::Count(1)
                 }
+                MoveStep::EndDelay(_) => true,
                 _ => is_held,
             }
         });

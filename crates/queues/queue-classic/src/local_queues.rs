@@ -235,6 +235,7 @@ impl ClassicQueues {
                 let held = queue.holders.held_by(connection, &ranges);
                 queue.settle(cx, &held, outcome);
             }
+            QueueCommand::Notes(notes) => _ = queue.apply(cx, CoreCommand::Note(notes)),
             QueueCommand::Skipped => queue.on_skipped(cx),
             QueueCommand::Sent { consumer, messages, bytes } => {
                 queue.apply(cx, CoreCommand::Sent { consumer, messages, bytes });

@@ -28,7 +28,7 @@ use queue_shard::credit::BaseCredit;
 use queue_shard::event_sink::{EventSink, RemoteEventSink};
 use queue_shard::queue_type::QueueType;
 use queue_shard::rpc::command::{
-    self, Admission, CommandBatch, CommandRequest, ConsumerSpec, PublishedMessage, QueueCommand,
+    self, CommandBatch, CommandRequest, ConsumerSpec, PublishedMessage, QueueCommand,
 };
 use queue_shard::rpc::reply_to::{RemoteClient, ReplyTo};
 use queue_shard::rpc::response::{QueueEvent, Reply};
@@ -289,7 +289,7 @@ impl ClassicQueues {
         let PublishedMessage { persistent, priority, mut ttl, mut restored, .. } = publish;
         let classic = self.mark_dirty(cx, queue)?;
         // A restored message would make room for itself.
-        if is_repeat && publish.admission != Admission::MovedIfRoom {
+        if is_repeat && !publish.admission.needs_room() {
             // Consumers may have seen it, so it gets the `redelivered` flag.
             if restored.is_none() {
                 ttl = classic.state_machine.settings().effective_ttl(ttl);
@@ -352,7 +352,7 @@ impl ClassicQueues {
             C::Offsets(_) | C::CancelDelayed { .. } | C::Configure(_) | C::Tick => ReplyTo::None,
             C::Forwarded(_) | C::Version(_) | C::Invalid { .. } => ReplyTo::None,
             C::NodeRestarted { .. } | C::NodeLost { .. } => ReplyTo::None,
-            C::RunAhead { .. } | C::TakeBack { .. } => ReplyTo::None,
+            C::RunAhead { .. } | C::TakeBack { .. } | C::Notes(_) => ReplyTo::None,
         };
         self.on_request(cx, queue, command, reply_to);
     }
@@ -419,6 +419,7 @@ mod tests {
     use model::settings::Overflow;
     use queue_shard::command::DeleteConditions;
     use queue_shard::confirms::ConfirmQueue;
+    use queue_shard::rpc::command::Admission;
 
     use super::*;
     use crate::conversion::Step;

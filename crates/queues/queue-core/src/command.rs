@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use model::id::{ConsumerId, Seq};
+use model::job::DeliveryNote;
 use model::scheduling::GroupId;
 use model::time::Millis;
 use serde::{Deserialize, Serialize};
@@ -26,6 +27,9 @@ pub enum Command {
     /// Like `Enqueue`, but treats every length limit as `reject-publish`, so that no message is
     /// dropped or dead-lettered for this one.
     EnqueueIfRoom(NewMessage),
+    /// Like `EnqueueIfRoom`, for a message that has been in the queue before. It precedes the other
+    /// messages of its group.
+    EnqueueReplayed(NewMessage),
     /// Adds a consumer, or replies [`Reply::ExclusiveUse`]. No-op if the consumer ID exists.
     Consume(Subscription),
     /// Cancels a consumer. Its messages stay unsettled and can still be settled under its ID. No-op
@@ -85,6 +89,11 @@ pub enum Command {
     DeleteMessage { seq: Seq },
     /// Makes a parked message ready, without its failures. Replies like `DeleteMessage`.
     RetryParked { seq: Seq },
+    /// Removes a parked message, as a dead letter if the queue has a dead letter exchange. Replies like
+    /// `DeleteMessage`.
+    SkipParked { seq: Seq },
+    /// Records facts about unsettled messages.
+    Note(Vec<DeliveryNote>),
     /// Settles a range of messages. Messages that the holder does not hold are skipped, since
     /// sessions validate delivery tags themselves.
     Settle {
@@ -241,6 +250,10 @@ pub enum Outcome {
     Lost,
     /// Remove a message whose body cannot be read.
     Unreadable,
+    /// Requeue as the worker says. Without a `delay`, the back-off of the queue applies.
+    Reschedule { is_failure: bool, delay: Option<Millis> },
+    /// Like `Discard`, but the message is parked or set aside instead of dropped.
+    GiveUp,
 }
 
 /// The result of a [`Command`].

@@ -13,6 +13,7 @@
 
 mod listing;
 mod messages;
+pub(crate) mod protection;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -23,6 +24,8 @@ use model::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use self::messages::{Keyed, KeyedMessages};
+use self::protection::{DropRank, Protection};
+use crate::delayed::DelayedMessages;
 use crate::message::Message;
 use crate::rate::RateLimiter;
 
@@ -83,35 +86,60 @@ struct Group {
     ready: VecDeque<Seq>,
     #[serde(skip)]
     unsettled: u64,
+    /// The body size of each message that waits for a retry, except a parked one.
     #[serde(skip)]
-    delayed: u64,
+    delayed: BTreeMap<Seq, u32>,
+    #[serde(skip)]
+    is_parked: bool,
+    /// The total body size of `ready` and `delayed`.
+    #[serde(skip)]
+    bytes: u64,
     #[serde(skip)]
     status: Status,
 }
 
 impl Group {
-    fn count_mut(&mut self, hold: Hold) -> &mut u64 {
+    /// The number of messages that wait for a retry, or are parked.
+    fn waiting(&self) -> u64 {
+        self.delayed.len() as u64 + u64::from(self.is_parked)
+    }
+
+    fn has_held(&self) -> bool {
+        self.unsettled + self.waiting() > 0
+    }
+
+    fn begin_hold(&mut self, hold: Hold, seq: Seq, bytes: u32) {
         match hold {
-            Hold::Unsettled => &mut self.unsettled,
-            Hold::Delayed | Hold::Parked => &mut self.delayed,
+            Hold::Unsettled => self.unsettled += 1,
+            Hold::Parked => self.is_parked = true,
+            Hold::Delayed => {
+                self.delayed.insert(seq, bytes);
+                self.bytes += u64::from(bytes);
+            }
+        }
+    }
+
+    fn end_hold(&mut self, hold: Hold, seq: Seq) {
+        match hold {
+            Hold::Unsettled => self.unsettled -= 1,
+            Hold::Parked => (self.is_parked, self.busy_since) = (false, None),
+            Hold::Delayed => self.bytes -= self.delayed.remove(&seq).map_or(0, u64::from),
         }
     }
 
     fn is_at_concurrency(&self, rules: &GroupRules) -> bool {
         match rules.concurrency {
             // The next message must not overtake a retry.
-            Some(1) => self.unsettled + self.delayed > 0,
+            Some(1) => self.has_held(),
             limit => limit.is_some_and(|limit| self.unsettled >= limit.into()),
         }
     }
 
-    fn classify(&self, rules: &GroupRules, now: Timestamp) -> Status {
+    fn classify(&self, rules: &GroupRules, is_held_back: bool, now: Timestamp) -> Status {
         let after = |time, status| if time > now { Status::Timed(time) } else { status };
         match self.ready.front() {
-            None if self.unsettled + self.delayed == 0 => {
-                after(self.limiter.idle_at(), Status::Unused)
-            }
-            Some(&oldest) if !self.is_at_concurrency(rules) => after(
+            None if !self.has_held() => after(self.limiter.idle_at(), Status::Unused),
+            Some(&oldest) if !is_held_back && !self.is_at_concurrency(rules) => after(
                 rules.rate.map_or(now, |rate| self.limiter.allowed_at(rate)),
                 Status::Eligible(rank(rules, oldest, self.unsettled, self.turn)),
             ),
@@ -119,7 +147,8 @@ impl Group {
         }
     }
 
-    fn insert(&mut self, seq: Seq) {
+    fn insert(&mut self, &Message { seq, bytes, .. }: &Message) {
+        self.bytes += u64::from(bytes);
         // Doubling would waste up to eight bytes per message.
         if self.ready.len() == self.ready.capacity() {
             self.ready.reserve_exact(self.ready.len() / 4 + 4);
@@ -168,6 +197,24 @@ pub(crate) struct Groups {
     eligible: BTreeSet<(Rank, GroupId)>,
     #[serde(skip)]
     timers: BTreeSet<(Timestamp, GroupId)>,
+    #[serde(skip)]
+    protection: Option<Protection>,
+    /// The groups that could drop a message. Empty unless the queue drops messages at a limit.
+    #[serde(skip)]
+    by_share: BTreeSet<DropRank>,
+    /// Snapshots store this separately, because cluster version 1 lacks it.
+    #[serde(skip)]
+    pub(crate) precedence: Precedence,
+}
+
+/// The exceptions to the order of arrival within a group.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Precedence {
+    /// The last message that predates the current keys. It and the earlier ones may belong to any
+    /// group, so no later one is admitted until they have left.
+    pub(crate) backlog_end: Option<Seq>,
+    /// Replayed messages in any state. They are older than the rest of their groups.
+    replayed: BTreeSet<(GroupId, Seq)>,
 }
 
 impl Default for Groups {
@@ -186,6 +233,9 @@ impl Default for Groups {
             bytes: 0,
             eligible: BTreeSet::new(),
             timers: BTreeSet::new(),
+            protection: None,
+            by_share: BTreeSet::new(),
+            precedence: Precedence::default(),
         }
     }
 }
@@ -216,7 +266,8 @@ impl Groups {
 
     /// Whether the group has reached its length limit.
     pub(crate) fn is_full(&self, id: GroupId) -> bool {
-        let len = || self.table.get(&id).map_or(0, |group| group.ready.len() as u64);
+        let waiting = |group: &Group| self.protection.as_ref().map_or(0, |_| group.waiting());
+        let len = || self.table.get(&id).map_or(0, |it| it.ready.len() as u64 + waiting(it));
         self.rules.max_length.is_some_and(|max| len() >= max)
     }
 
@@ -228,7 +279,10 @@ impl Groups {
         });
         match self.eligible.first() {
             Some((rank, id)) if keyless.is_none_or(|keyless| *rank < keyless) => {
-                self.table[id].ready.front().copied().map(Next::Keyed)
+                let ready = &self.table[id].ready;
+                let replayed = self.precedence.replayed.range((*id, Seq(0))..=(*id, Seq(u64::MAX)));
+                let first = replayed.map(|(_, seq)| seq).find(|it| ready.binary_search(it).is_ok());
+                first.or(ready.front()).copied().map(Next::Keyed)
             }
             _ => keyless.map(|_| Next::Keyless),
         }
@@ -246,6 +300,19 @@ impl Groups {
         }
     }
 
+    pub(crate) fn set_protection(&mut self, protection: Option<Protection>) {
+        if self.protection != protection {
+            self.protection = protection;
+            self.by_share.clear();
+            self.update_all(|_| {});
+        }
+    }
+
+    /// Moves a message that has just been pushed to the front of its group.
+    pub(crate) fn on_replayed(&mut self, seq: Seq) {
+        self.precedence.replayed.extend(self.group_of(seq).map(|id| (id, seq)));
+    }
+
     /// Runs the timers that are due, and admits further messages.
     pub(crate) fn advance(&mut self, now: Timestamp) {
         self.now = self.now.max(now);
@@ -255,9 +322,9 @@ impl Groups {
         for _ in 0..self.rules.max_groups.min(MAX_ADMITTED_AT_ONCE) {
             match self.at_cursor() {
                 None => return self.cursor = None,
-                Some(Keyed(_, id)) if !self.has_room_for(id) => return,
+                Some(Keyed(message, id)) if !self.may_admit(message.seq, id) => return,
                 Some(Keyed(message, id)) => {
-                    self.update(id, |group| group.insert(message.seq));
+                    self.update(id, |group| group.insert(&message));
                     self.cursor = Some(message.seq.next());
                 }
             }
@@ -266,7 +333,11 @@ impl Groups {
 
     /// Whether [`Self::advance`] has left messages that it could admit.
     pub(crate) fn can_admit(&self) -> bool {
-        self.at_cursor().is_some_and(|Keyed(_, id)| self.has_room_for(id))
+        self.at_cursor().is_some_and(|Keyed(message, id)| self.may_admit(message.seq, id))
+    }
+
+    fn may_admit(&self, seq: Seq, id: GroupId) -> bool {
+        self.precedence.backlog_end.is_none_or(|end| seq <= end) && self.has_room_for(id)
     }
 
     fn at_cursor(&self) -> Option<Keyed> {
@@ -295,8 +366,8 @@ impl Groups {
     pub(crate) fn push(&mut self, message: Message, id: GroupId) {
         self.messages.push(Keyed(message, id));
         self.bytes += u64::from(message.bytes);
-        if self.cursor.is_none() && self.has_room_for(id) {
-            self.update(id, |group| group.insert(message.seq));
+        if self.cursor.is_none() && self.may_admit(message.seq, id) {
+            self.update(id, |group| group.insert(&message));
         } else {
             self.cursor.get_or_insert(message.seq);
         }
@@ -307,7 +378,9 @@ impl Groups {
     pub(crate) fn remove(&mut self, seq: Seq, removal: Removal) -> Option<Message> {
         let Keyed(message, id) = self.messages.remove(seq)?;
         self.bytes -= u64::from(message.bytes);
-        if removal != Removal::Discard {
+        if removal == Removal::Discard {
+            self.precedence.replayed.remove(&(id, seq));
+        } else {
             self.held.insert(seq, (id, Hold::Unsettled));
             self.unsettled += 1;
         }
@@ -316,10 +389,11 @@ impl Groups {
         self.update(id, |group| {
             if let Ok(index) = group.ready.binary_search(&seq) {
                 group.ready.remove(index);
+                group.bytes -= u64::from(message.bytes);
                 shrink_if_sparse(&mut group.ready);
             }
             match removal {
-                Removal::Discard if group.unsettled + group.delayed == 0 => group.busy_since = None,
+                Removal::Discard if !group.has_held() => group.busy_since = None,
                 Removal::Discard => {}
                 Removal::Move => group.unsettled += 1,
                 Removal::Delivery => {
@@ -339,20 +413,23 @@ impl Groups {
     }
 
     /// Records that an unsettled message waits for a retry. Ignores a message without a key.
-    pub(crate) fn on_delayed(&mut self, seq: Seq) {
-        if let Some(id) = self.end_hold(seq, |group| group.delayed += 1) {
-            self.held.insert(seq, (id, Hold::Delayed));
+    pub(crate) fn on_delayed(&mut self, message: &Message) {
+        self.change_hold(message, Hold::Delayed);
+    }
+
+    fn change_hold(&mut self, &Message { seq, bytes, .. }: &Message, hold: Hold) {
+        if let Some(id) = self.end_hold(seq, |group| group.begin_hold(hold, seq, bytes)) {
+            self.held.insert(seq, (id, hold));
         }
     }
 
     /// Like [`Self::on_delayed`], for good. Returns `false` if the message has no key, or another
     /// one has parked its group.
-    pub(crate) fn park(&mut self, seq: Seq) -> bool {
-        let id = self.group_of(seq).filter(|id| !self.parked.contains_key(id));
+    pub(crate) fn park(&mut self, message: &Message) -> bool {
+        let id = self.group_of(message.seq).filter(|id| !self.parked.contains_key(id));
         let Some(id) = id else { return false };
-        self.on_delayed(seq);
-        self.held.insert(seq, (id, Hold::Parked));
-        self.parked.insert(id, seq);
+        self.change_hold(message, Hold::Parked);
+        self.parked.insert(id, message.seq);
         true
     }
 
@@ -362,7 +439,7 @@ impl Groups {
         let is_admitted = self.is_admitted(message.seq);
         let id = self.end_hold(message.seq, |group| {
             if is_admitted {
-                group.insert(message.seq);
+                group.insert(&message);
             }
         });
         self.bytes += id.map_or(0, |_| u64::from(message.bytes));
@@ -373,9 +450,10 @@ impl Groups {
     #[inline(never)]
     pub(crate) fn on_finished(&mut self, seq: Seq) {
         let now = self.now;
-        self.end_hold(seq, |group| {
-            group.busy_since = (group.unsettled + group.delayed > 0).then_some(now);
-        });
+        let finish = |group: &mut Group| group.busy_since = group.has_held().then_some(now);
+        if let Some(id) = self.end_hold(seq, finish) {
+            self.precedence.replayed.remove(&(id, seq));
+        }
     }
 
     fn end_hold(&mut self, seq: Seq, then: impl FnOnce(&mut Group)) -> Option<GroupId> {
@@ -385,8 +463,7 @@ impl Groups {
             self.parked.remove(&id);
         }
         self.update(id, |group| {
-            *group.count_mut(hold) -= 1;
-            group.busy_since.take_if(|_| hold == Hold::Parked);
+            group.end_hold(hold, seq);
             then(group);
         });
         Some(id)
@@ -397,24 +474,27 @@ impl Groups {
         (self.messages, self.cursor, self.bytes) = (KeyedMessages::default(), None, 0);
         self.held.retain(|_, (_, hold)| *hold == Hold::Unsettled);
         self.parked.clear();
+        self.precedence.replayed.retain(|(_, seq)| self.held.contains_key(seq));
         self.update_all(|group| {
-            (group.ready, group.delayed) = (VecDeque::new(), 0);
+            (group.ready, group.delayed) = (VecDeque::new(), BTreeMap::new());
+            (group.is_parked, group.bytes) = (false, 0);
             group.busy_since = group.busy_since.filter(|_| group.unsettled > 0);
         });
     }
 
     /// Restores what a snapshot omits, and passes each ready message to `visit`.
-    pub(crate) fn rebuild(&mut self, mut visit: impl FnMut(&Message)) {
+    pub(crate) fn rebuild(&mut self, delayed: &DelayedMessages, mut visit: impl FnMut(&Message)) {
         for Keyed(message, id) in self.messages.iter_from(Seq(0)) {
             visit(&message);
             self.bytes += u64::from(message.bytes);
             if self.is_admitted(message.seq) {
-                self.table.entry(id).or_default().insert(message.seq);
+                self.table.entry(id).or_default().insert(&message);
             }
         }
         for (seq, (id, hold)) in &self.held {
             self.parked.extend((*hold == Hold::Parked).then_some((*id, *seq)));
-            *self.table.entry(*id).or_default().count_mut(*hold) += 1;
+            let bytes = delayed.find(*seq).map_or(0, |message| message.bytes);
+            self.table.entry(*id).or_default().begin_hold(*hold, *seq, bytes);
             self.unsettled += u64::from(*hold == Hold::Unsettled);
         }
         self.update_all(|_| {});
@@ -432,8 +512,14 @@ impl Groups {
             self.turns += 1;
             Group { turn: self.turns, ..Group::default() }
         });
+        let protection = self.protection.as_ref();
+        if let Some(rank) = protection.and_then(|it| it.drop_rank(group)) {
+            self.by_share.remove(&rank);
+        }
         change(group);
-        let status = group.classify(&self.rules, self.now);
+        self.by_share.extend(protection.and_then(|it| it.drop_rank(group)));
+        let is_held_back = protection.is_some_and(|it| it.holds_back(id, group));
+        let status = group.classify(&self.rules, is_held_back, self.now);
         match std::mem::replace(&mut group.status, status) {
             previous if previous == status => return,
             Status::Eligible(rank) => _ = self.eligible.remove(&(rank, id)),

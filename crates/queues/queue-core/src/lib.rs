@@ -27,6 +27,7 @@ mod dead_letters;
 mod delayed;
 mod groups;
 mod message;
+mod notes;
 mod rate;
 mod ready;
 mod run_length;

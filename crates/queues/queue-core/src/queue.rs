@@ -70,6 +70,7 @@ mod ahead;
 mod blame;
 pub mod browse;
 mod flow;
+mod jobs;
 mod lifecycle;
 pub mod paging;
 mod parking;
@@ -97,8 +98,10 @@ use crate::dead_letters::PendingDeadLetters;
 use crate::delayed::DelayedMessages;
 use crate::effect::{DeadLetterReason, Effect, Removals};
 use crate::error::DecodeError;
+use crate::groups::{Next, Removal};
 use crate::message::{Message, NEVER};
 use crate::meta::{MessageMeta, SizeClass};
+use crate::notes::Notes;
 use crate::ready::ReadyMessages;
 use crate::settings::{Semantics, Settings};
 use crate::unsettled::Unsettled;
@@ -127,6 +130,7 @@ pub struct Queue {
     dead_letters: PendingDeadLetters,
     consumers: Consumers,
     ahead: Option<Box<ahead::Ahead>>,
+    notes: Option<Box<Notes>>,
     /// Unsettled messages fetched by `basic.get`.
     unsettled_gets: Unsettled,
     /// Messages held by [`Command::Acquire`].
@@ -168,7 +172,7 @@ impl Queue {
         let mut consumers = Consumers::default();
         consumers.set_single_active(Self::single_active_policy(&settings));
         let mut ready = ReadyMessages::new(settings.semantics);
-        ready.configure_groups(now, settings.scheduling.groups.as_ref().map(|it| it.rules));
+        ready.configure_groups(now, &settings);
         Self {
             ready,
             limits: Limits::default(),
@@ -178,6 +182,7 @@ impl Queue {
             settings,
             consumers,
             ahead: None,
+            notes: None,
             unsettled_gets: Unsettled::default(),
             acquired: Unsettled::default(),
             unsettled_count: 0,
@@ -236,6 +241,9 @@ impl Queue {
     /// late.
     #[inline]
     pub fn apply(&mut self, now: Timestamp, command: Command, effects: &mut Vec<Effect>) -> Reply {
+        if let Some(notes) = &mut self.notes {
+            notes.now = now;
+        }
         let is_limited = self.is_limited();
         if is_limited {
             self.advance_limits(now);
@@ -268,6 +276,14 @@ impl Queue {
             Command::EnqueueIfRoom(incoming) => {
                 return self.enqueue(now, &incoming, Overflow::RejectPublish, effects);
             }
+            Command::EnqueueReplayed(incoming) => {
+                let reply = self.enqueue(now, &incoming, Overflow::RejectPublish, effects);
+                if let (Reply::Enqueued, Some(groups)) = (reply, self.ready.groups_mut()) {
+                    groups.on_replayed(incoming.seq);
+                }
+                return reply;
+            }
+            Command::Note(notes) => notes.into_iter().for_each(|note| self.add_note(now, note)),
             Command::Settle { consumer, first, last, outcome, more } => {
                 self.settle(now, consumer, first, last, outcome, more, effects);
             }
@@ -291,11 +307,13 @@ impl Queue {
             Command::RemoveAcquired { seq } => self.remove_acquired(now, seq, effects),
             Command::DeleteMessage { seq } => return self.delete_message(now, seq, effects),
             Command::RetryParked { seq } => return self.retry_parked(seq),
+            Command::SkipParked { seq } => return self.skip_parked(now, seq, effects),
             Command::Consume(subscription) => return self.consume(now, subscription, effects),
             Command::Cancel { consumer } => self.cancel(now, consumer, effects),
             Command::Detach(detach) => self.detach(now, &detach, effects),
             Command::AckDeadLetter { seq } => {
                 if self.dead_letters.remove(seq) {
+                    self.notes.iter_mut().for_each(|notes| drop(notes.remove(seq)));
                     release(effects, seq);
                 }
             }
@@ -731,6 +749,7 @@ impl Queue {
         self.highest_delivered = self.highest_delivered.max(Some(seq));
         if no_ack {
             self.ready.on_finished(seq);
+            self.close_notes(&message, Exit::Acknowledged, false);
             self.balance.add_left(Exit::Acknowledged, 1);
             release(effects, seq);
         } else {
@@ -896,6 +915,7 @@ impl Queue {
         }
         if consumer.subscription.no_ack {
             self.ready.on_finished(message.seq);
+            self.close_notes(&message, Exit::Acknowledged, false);
             self.balance.add_left(Exit::Acknowledged, 1);
             deliver_and_release(effects, delivery, message.seq);
         } else {
@@ -954,11 +974,21 @@ impl Queue {
     fn drop_excess(&mut self, effects: &mut Vec<Effect>) {
         if self.settings.overflow == Overflow::DropHead && self.finish_dropping(effects) {
             while self.exceeds_limits(None) {
-                let Some(message) = self.ready.drop_head(Seq(u64::MAX)) else {
+                let Some(message) = self.take_excess() else {
                     self.dropping_up_to = self.last_seq.filter(|_| self.must_stay_loaded());
                     return;
                 };
                 self.discard(message, DeadLetterReason::MaxLen, effects);
+            }
+        }
+    }
+
+    fn take_excess(&mut self) -> Option<Message> {
+        match self.ready.select_drop() {
+            None => self.ready.drop_head(Seq(u64::MAX)),
+            Some(Next::Keyless) => self.ready.drop_keyless(Seq(u64::MAX)),
+            Some(Next::Keyed(seq)) => {
+                self.delayed.remove(seq).or_else(|| self.ready.remove(seq, Removal::Discard))
             }
         }
     }
@@ -1006,6 +1036,7 @@ impl Queue {
         self.evicted +=
             u64::from(matches!(reason, DeadLetterReason::Expired | DeadLetterReason::MaxLen));
         let [dropped, dead_lettered] = reason.exits();
+        self.close_notes(&message, if is_kept { dead_lettered } else { dropped }, is_kept);
         if is_kept {
             self.on_removed(dead_lettered, 1, []);
             self.dead_letters.push(message, reason);

@@ -27,12 +27,13 @@ use model::id::Seq;
 use model::scheduling::{GroupId, GroupRules};
 use model::time::Timestamp;
 
+use crate::groups::protection::Protection;
 use crate::groups::{Groups, Next, Removal};
 use crate::message::{Message, NEVER, SortedRun};
 use crate::queue::paging::Page;
 use crate::ready::backlog::Backlog;
 use crate::ready::indexed_fifo::IndexedFifo;
-use crate::settings::Semantics;
+use crate::settings::{Semantics, Settings};
 
 /// All ready messages of a queue.
 #[derive(Debug, Clone, Default)]
@@ -111,11 +112,17 @@ impl ReadyMessages {
         self.groups.as_deref()
     }
 
-    /// Applies the rules of the queue's groups, or `None` if it has no groups.
-    pub(crate) fn configure_groups(&mut self, now: Timestamp, rules: Option<GroupRules>) {
+    pub(crate) fn groups_mut(&mut self) -> Option<&mut Groups> {
+        self.groups.as_deref_mut()
+    }
+
+    /// Applies the rules of the queue's groups, if it has any or has had them.
+    pub(crate) fn configure_groups(&mut self, now: Timestamp, settings: &Settings) {
+        let rules = settings.scheduling.groups.as_ref().map(|it| it.rules);
         if rules.is_some() || self.groups.is_some() {
-            let rules = rules.unwrap_or(GroupRules::UNLIMITED);
-            self.groups.get_or_insert_default().configure(now, rules);
+            let groups = self.groups.get_or_insert_default();
+            groups.configure(now, rules.unwrap_or(GroupRules::UNLIMITED));
+            groups.set_protection(Protection::of(settings));
         }
     }
 
@@ -125,18 +132,6 @@ impl ReadyMessages {
         if let Some(groups) = &mut self.groups {
             groups.advance(now);
         }
-    }
-
-    /// See [`Groups::on_delayed`].
-    pub(crate) fn on_delayed(&mut self, seq: Seq) {
-        if let Some(groups) = &mut self.groups {
-            groups.on_delayed(seq);
-        }
-    }
-
-    /// See [`Groups::park`].
-    pub(crate) fn park(&mut self, seq: Seq) -> bool {
-        self.groups.as_mut().is_some_and(|groups| groups.park(seq))
     }
 
     /// See [`Groups::on_finished`].
@@ -303,6 +298,21 @@ impl ReadyMessages {
         if let Some(message) = self.oldest_keyed().filter(|it| Some(it.seq) == self.oldest()) {
             return self.remove_keyed(message.seq, Removal::Discard);
         }
+        self.drop_keyless(last)
+    }
+
+    /// See [`Groups::select_drop`].
+    pub(crate) fn select_drop(&self) -> Option<Next> {
+        let groups = self.groups().filter(|_| !self.is_empty())?;
+        groups.select_drop(
+            self.len - groups.len(),
+            self.bytes - groups.bytes,
+            self.oldest_keyless(),
+        )
+    }
+
+    /// Like [`Self::drop_head`], among the messages without a key.
+    pub(crate) fn drop_keyless(&mut self, last: Seq) -> Option<Message> {
         let message = match self.requeued.pop() {
             Some(message) => message,
             None => self.levels.iter_mut().rfind(|level| level.has_message_up_to(last))?.pop()?,

@@ -1,6 +1,8 @@
 //! Effective queue settings: declaration arguments merged with policies.
 
-use model::scheduling::Scheduling;
+use std::collections::BTreeSet;
+
+use model::scheduling::{GroupId, Scheduling};
 use model::settings::{Overflow, Safeguards};
 use model::time::Millis;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -56,9 +58,15 @@ pub struct Settings {
     /// `None` selects the behaviour of cluster version 1.
     #[serde(skip)]
     pub safeguards: Option<Safeguards>,
+    /// The groups that deliver nothing. Stored only with `safeguards`.
+    #[serde(skip)]
+    pub paused_groups: BTreeSet<GroupId>,
+    /// The number of settled messages to remember (`x-history-length`). Stored only with `safeguards`.
+    #[serde(skip)]
+    pub history_length: u32,
 }
 
-/// The derived fields of [`Settings`], followed by the two that it skips.
+/// The derived fields of [`Settings`], followed by those that it skips.
 #[derive(Serialize, Deserialize)]
 struct StoredSettings(#[serde(with = "Settings")] Settings, StoredSemantics);
 
@@ -67,7 +75,7 @@ struct StoredSettings(#[serde(with = "Settings")] Settings, StoredSemantics);
 enum StoredSemantics {
     Classic,
     Quorum,
-    Guarded(Semantics, Safeguards),
+    Guarded(Semantics, Safeguards, BTreeSet<GroupId>, u32),
 }
 
 impl Serialize for Settings {
@@ -75,7 +83,12 @@ impl Serialize for Settings {
         let semantics = match (self.semantics, self.safeguards) {
             (Semantics::Classic, None) => StoredSemantics::Classic,
             (Semantics::Quorum, None) => StoredSemantics::Quorum,
-            (semantics, Some(safeguards)) => StoredSemantics::Guarded(semantics, safeguards),
+            (semantics, Some(safeguards)) => StoredSemantics::Guarded(
+                semantics,
+                safeguards,
+                self.paused_groups.clone(),
+                self.history_length,
+            ),
         };
         StoredSettings(self.clone(), semantics).serialize(serializer)
     }
@@ -84,12 +97,14 @@ impl Serialize for Settings {
 impl<'de> Deserialize<'de> for Settings {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let StoredSettings(settings, stored) = StoredSettings::deserialize(deserializer)?;
-        let (semantics, safeguards) = match stored {
-            StoredSemantics::Classic => (Semantics::Classic, None),
-            StoredSemantics::Quorum => (Semantics::Quorum, None),
-            StoredSemantics::Guarded(semantics, safeguards) => (semantics, Some(safeguards)),
-        };
-        Ok(Self { semantics, safeguards, ..settings })
+        Ok(match stored {
+            StoredSemantics::Classic => Self { semantics: Semantics::Classic, ..settings },
+            StoredSemantics::Quorum => Self { semantics: Semantics::Quorum, ..settings },
+            StoredSemantics::Guarded(semantics, safeguards, paused_groups, history_length) => {
+                let safeguards = Some(safeguards);
+                Self { semantics, safeguards, paused_groups, history_length, ..settings }
+            }
+        })
     }
 }
 

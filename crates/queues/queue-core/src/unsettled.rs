@@ -179,6 +179,15 @@ impl Unsettled {
         }
     }
 
+    /// Counts `seq` and the later deliveries, which may be waiting for it, as delivered `now`.
+    pub(crate) fn renew_from(&mut self, seq: Seq, now: Timestamp) {
+        let mut is_later = false;
+        for (message, delivered_at) in std::mem::take(self).deliveries() {
+            is_later |= message.seq == seq;
+            self.insert(message, if is_later { now } else { delivered_at });
+        }
+    }
+
     pub(crate) fn delivered_at(&self, seq: Seq) -> Option<Timestamp> {
         self.find_delivery(seq).map(|delivery| delivery.delivered_at)
     }

@@ -1,4 +1,4 @@
-//! Keeps the deduplication windows of a node's members within their share of its memory.
+//! Keeps the deduplication windows and histories of a node's members within their share of its memory.
 //!
 //! Keys outlive their messages, so neither consumers nor length limits could end a memory alarm that
 //! keys have raised. A window is replicated, so a member that must shrink it submits a command.
@@ -39,8 +39,8 @@ impl KeyUsage {
 pub(crate) fn shrink_window(cx: &ShardContext, proxy: &mut QueueProxy, keep: u32) {
     tracing::warn!(
         queue = %proxy.spec.name, vhost = %proxy.spec.vhost, keep,
-        "forgetting the oldest deduplication keys, because all windows together exceed a \
-     quarter of memory.limit; raise it, or lower cache-size or cache-ttl"
+        "forgetting the oldest deduplication keys or history, because those of all queues together \
+         exceed a quarter of memory.limit; raise it, or lower cache-size, cache-ttl or history-length"
     );
     proxy.client.submit(cx.now, QueueCommand::ForgetKeys { keep }, Waiter::None);
 }

@@ -27,6 +27,7 @@ mod keys;
 mod output;
 pub(crate) mod queue;
 pub(crate) mod retained;
+mod standby;
 pub mod stats;
 pub(crate) mod store;
 pub(crate) mod stream;
@@ -231,6 +232,7 @@ impl QueueStateMachine {
             view.balance = Some(balance);
         }
         QueueView {
+            standbys: self.standbys(),
             deduplication_keys: settings.deduplication().map(|_| self.deduplication_key_count()),
             duplicates: self.duplicate_count,
             machine_version: Some(self.version),

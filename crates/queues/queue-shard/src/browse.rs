@@ -76,6 +76,8 @@ pub struct BrowseEntry {
     pub is_durable: bool,
     /// On the queue's clock; see [`Queue::arrived_at`] for its precision.
     pub arrived_at: Option<Timestamp>,
+    /// See [`Queue::last_error`].
+    pub error: Option<String>,
     /// `None` if the record is damaged, or was released or relocated before it was read.
     pub message: Option<Message>,
 }
@@ -107,7 +109,15 @@ impl BrowseRequest {
     ) -> BrowseBatch {
         let to_entry = |(seq, meta, stage)| {
             let message = bodies.get(seq).map(|body| body.message.clone());
-            BrowseEntry { seq, meta, stage, is_durable: true, arrived_at: None, message }
+            BrowseEntry {
+                seq,
+                meta,
+                stage,
+                is_durable: true,
+                arrived_at: None,
+                error: None,
+                message,
+            }
         };
         let mut bytes = 0;
         let fits = |(_, meta, _): &(Seq, MessageMeta, Stage)| {

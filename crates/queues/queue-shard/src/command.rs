@@ -10,6 +10,7 @@ use model::flow::{FlowCause, FlowReason};
 use model::groups::ParkedAction;
 use model::id::{ConnectionId, NodeId, QueueId, Seq};
 use model::message::Message;
+use model::scheduling::GroupId;
 use model::sequencing::NodeBoot;
 use model::time::Millis;
 use queue_core::command::RestoredState;
@@ -130,7 +131,8 @@ pub enum QueueOp {
     Browse(Box<BrowseRequest>),
     /// Lists unacknowledged messages. Dropped unless this shard leads or hosts the queue.
     Unacknowledged(Box<UnacknowledgedRequest>),
-    /// Reads the message groups of a quorum queue. Dropped unless this shard leads the queue.
+    /// Reads the message groups or the history of a queue. Dropped unless this shard leads its Raft
+    /// group.
     Groups(Box<GroupsRequest>),
     /// Encoded commands from another node for a queue that this node leads or hosts.
     RemoteCommands { batch: Bytes },
@@ -299,6 +301,10 @@ impl From<Settlement> for queue_core::command::Outcome {
             Settlement::Client(Outcome::Retry) => Self::Retry,
             Settlement::Client(Outcome::Nack) => Self::Nack,
             Settlement::Client(Outcome::Discard) => Self::Discard,
+            Settlement::Client(Outcome::GiveUp) => Self::GiveUp,
+            Settlement::Client(Outcome::Reschedule { is_failure, delay_ms }) => {
+                Self::Reschedule { is_failure, delay: delay_ms.map(|ms| Millis(ms.into())) }
+            }
         }
     }
 }
@@ -348,6 +354,9 @@ pub enum MoveStep {
     Delete,
     /// Quorum queues only, from cluster version 2. Ignores the messages that are not parked.
     Parked(ParkedAction),
+    /// From cluster version 2: ends the wait of the listed messages, or of all if none is listed. In a
+    /// classic or quorum queue, those wait for a retry, and can be limited to one group.
+    EndDelay(Option<GroupId>),
 }
 
 /// Preconditions for deleting a queue. All conditions that are set must hold.

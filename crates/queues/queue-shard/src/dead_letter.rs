@@ -134,6 +134,23 @@ pub(crate) fn is_cycle(message: &Message, queue: &str) -> bool {
         .any(|entry| string_field(entry, "queue") == queue.as_bytes())
 }
 
+/// Whether `x-death` names `queue`.
+pub(crate) fn has_died_in(message: &Message, queue: &str) -> bool {
+    death_entries(message.headers().unwrap_or_default())
+        .any(|entry| string_field(entry, "queue") == queue.as_bytes())
+}
+
+/// Whether a dead letter has only expired, once in each queue and without a move, as it does in the
+/// queues with which libraries delay messages.
+pub(crate) fn has_only_waited(message: &Message) -> bool {
+    death_entries(message.headers().unwrap_or_default()).all(|entry| {
+        let count = table::get(entry, "count").and_then(|count| count.as_integer());
+        string_field(entry, "reason") == b"expired"
+            && count == Some(1)
+            && counts_towards_cycle(entry)
+    })
+}
+
 /// The size of the entries in the `x-death` header.
 pub(crate) fn death_bytes(message: &Message) -> usize {
     death_entries(message.headers().unwrap_or_default()).map(<[u8]>::len).sum()

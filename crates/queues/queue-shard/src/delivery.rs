@@ -1,16 +1,29 @@
 //! The form in which a consumer receives a stored message.
 
 use amq_protocol_types::AMQPValue;
+use message::properties::MessageExt as _;
+use message::table::{self, Value};
+use model::id::Seq;
+use model::job::ERROR_HEADER;
 use model::message::Message;
-use queue_core::settings::Settings;
+use queue_core::queue::Queue;
 
 use crate::{cc_bcc, dead_letter};
 
-/// Strips `BCC`, and adds the [headers](Settings::count_headers) that count earlier deliveries.
+/// Strips `BCC`, and adds the last error and the
+/// [headers](queue_core::settings::Settings::count_headers) that count earlier deliveries.
 #[inline]
-pub fn prepare(message: Message, settings: &Settings, acquired: u32, failed: u32) -> Message {
-    let headers = settings.count_headers(acquired, failed);
-    headers.fold(cc_bcc::strip_bcc(message), |message, (name, count)| {
+pub fn prepare(message: Message, queue: &Queue, seq: Seq, acquired: u32, failed: u32) -> Message {
+    let headers = queue.settings().count_headers(acquired, failed);
+    let message = with_error(cc_bcc::strip_bcc(message), queue.last_error(seq));
+    headers.fold(message, |message, (name, count)| {
         dead_letter::with_header(&message, name, AMQPValue::LongLongInt(count.into()))
     })
+}
+
+/// Adds the last error that a worker has reported, if there is one.
+#[inline]
+pub fn with_error(message: Message, error: Option<&str>) -> Message {
+    let Some(error) = error else { return message };
+    message.edit_headers(|it| table::set(it, ERROR_HEADER, Value::string(error.as_bytes())))
 }

@@ -16,6 +16,7 @@
 //! owner calls [`Forwarder::pump`], reads the bodies in [`Forwarder::missing_bodies`], and applies
 //! [`Forwarder::take_progress`] to the state machine.
 
+mod group_lanes;
 mod lane;
 mod pacer;
 mod receipt;
@@ -41,6 +42,7 @@ use runtime::account::BackgroundBudget;
 use runtime::time_budget::LARGE_DEBT;
 use serde::{Deserialize, Serialize};
 
+use self::group_lanes::LaneId;
 use self::lane::Lane;
 pub use self::pacer::Pacer;
 pub use self::receipt::{ForwardReceipt, ForwardResult};
@@ -53,6 +55,7 @@ use crate::memory::PoolKind;
 use crate::settings::TypeSettings;
 use crate::spec::QueueSpec;
 use crate::view::MessageTotals;
+use crate::{delivery, returning};
 
 /// Maximum number of messages handled by one pump, in flight to one target, or finished and not yet
 /// taken.
@@ -121,6 +124,11 @@ pub trait Backlog: std::fmt::Debug {
     fn safeguards(&self) -> Option<Safeguards> {
         None
     }
+
+    /// See [`Queue::last_error`].
+    fn error(&self, _: Seq) -> Option<&str> {
+        None
+    }
 }
 
 impl Backlog for Queue {
@@ -142,6 +150,10 @@ impl Backlog for Queue {
 
     fn safeguards(&self) -> Option<Safeguards> {
         self.settings().safeguards
+    }
+
+    fn error(&self, seq: Seq) -> Option<&str> {
+        self.last_error(seq)
     }
 }
 
@@ -233,7 +245,7 @@ enum SendBlocked {
 #[derive(Debug, Default)]
 pub struct Forwarder {
     unrouted: VecDeque<PendingLetter>,
-    lanes: BTreeMap<QueueId, Lane>,
+    lanes: BTreeMap<LaneId, Lane>,
     fanouts: BTreeMap<Seq, Fanout>,
     /// For each fan-out that is now bound for the store, the targets that have accepted it.
     redirected: BTreeMap<Seq, Vec<QueueId>>,
@@ -297,7 +309,7 @@ impl Forwarder {
     pub fn confirmed_targets(&self) -> BTreeMap<Seq, Vec<QueueId>> {
         let mut confirmed = self.redirected.clone();
         confirmed.extend(self.fanouts.iter().map(|(seq, it)| (*seq, it.unrefused_targets())));
-        for (target, lane) in &self.lanes {
+        for ((target, _), lane) in &self.lanes {
             for seq in lane.seqs() {
                 confirmed.entry(seq).and_modify(|targets| targets.retain(|it| it != target));
             }
@@ -362,13 +374,16 @@ impl Forwarder {
 
     /// Records the result from a target. Call [`Forwarder::pump`] afterwards.
     pub fn on_result(&mut self, cx: &ShardContext, source: SourceQueue<'_>, result: ForwardResult) {
-        let ForwardResult { seq, target, accepted } = result;
-        let Some(lane) = self.lanes.get_mut(&target) else { return };
+        let ForwardResult { seq, lane: id @ (target, _), accepted } = result;
+        let Some(lane) = self.lanes.get_mut(&id) else { return };
         let mode = source.mode();
         let refusal = (accepted == Some(false)).then(|| route::target_settings(cx, target));
         let Some(letter) = lane.in_flight(seq) else { return };
         let must_arrive = mode != ForwardMode::AtMostOnce || letter.set_aside.is_some();
         let retry = accepted.is_none() || (refusal.is_some() && must_arrive);
+        if let Some(groups) = refusal.as_ref().and_then(|it| it.scheduling.groups.as_deref()) {
+            lane.limited_by = groups.rules.max_length.map(|_| groups.by.clone());
+        }
         lane.on_result(cx.now, seq, retry);
         lane.is_refused = retry && refusal.is_some();
         if retry {
@@ -475,20 +490,23 @@ impl Forwarder {
         let now = cx.now;
         let pauses_copies = cx.cluster.pauses_copies(&source.spec.vhost);
         let due = self.lanes.iter().filter(|(_, lane)| lane.peek_sendable(now).is_some());
-        for target in due.map(|(target, _)| *target).collect::<Vec<_>>() {
-            while let Some(letter) = self.lanes[&target].peek_sendable(now) {
+        for id @ (target, _) in due.map(|(id, _)| *id).collect::<Vec<_>>() {
+            while let Some(letter) = self.lanes[&id].peek_sendable(now) {
                 let routed = match self.route(cx, source, letter, &mut pass) {
                     Ok(routed) => routed,
                     Err(SendBlocked::Throttled) => return,
                     Err(SendBlocked::MissingBody) => {
                         add_missing(
                             &mut self.missing_bodies,
-                            self.lanes[&target].letters_to_prefetch(),
+                            self.lanes[&id].letters_to_prefetch(),
                         );
                         break;
                     }
                 };
-                let lane = self.lanes.get_mut(&target).expect("lanes outlive a pass");
+                if routed.is_some_and(|routed| self.divert(id, routed.content.message())) {
+                    continue;
+                }
+                let lane = self.lanes.get_mut(&id).expect("lanes outlive a pass");
                 // The last copy replaces the message in the source, and so needs no more space.
                 let is_copy = self.fanouts.get(&letter.seq).is_some_and(|it| it.unsettled > 1);
                 if let Some(routed) = routed.filter(|it| it.targets.contains(&target))
@@ -502,7 +520,7 @@ impl Forwarder {
                 lane.backlog.pop_front();
                 match routed {
                     Some(routed) if routed.targets.contains(&target) => {
-                        publish(cx, source, lane, target, letter, routed);
+                        publish(cx, source, lane, id, letter, routed);
                     }
                     // The target was deleted or unbound while the message waited for it.
                     _ => self.assign(cx, source, letter, routed, Some(target)),
@@ -554,7 +572,7 @@ impl Forwarder {
                 if pauses_copies {
                     return self.warn_pending(cx, source, WAITS_FOR_CONSUMERS);
                 }
-                let mut lanes = routed.targets.iter().filter_map(|target| self.lanes.get(target));
+                let mut lanes = routed.targets.iter().filter_map(|it| self.lanes.get(&(*it, None)));
                 let is_sending = lanes.any(|lane| !lane.is_empty());
                 let pacer = self.pacer.get_or_insert_default();
                 if let Err(at) = pacer.try_acquire(cx, &routed.targets, routed.bytes(), is_sending)
@@ -590,8 +608,11 @@ impl Forwarder {
         drop(cx.reserve(PoolKind::DeadLetters, source.spec.id, 0).ok_or(SendBlocked::Throttled)?);
         if pass.routed.as_ref().is_none_or(|routed| routed.letter != letter) {
             let body = source.bodies.get(letter.seq).ok_or(SendBlocked::MissingBody)?;
-            let routed = RoutedLetter::new(cx, source.spec, exchange, letter, &body.message);
-            pass.routed = Some(routed);
+            let message =
+                delivery::with_error(body.message.clone(), source.backlog.error(letter.seq));
+            let message =
+                returning::mark(message, &source.spec.name, source.spec.settings.deduplication());
+            pass.routed = Some(RoutedLetter::new(cx, source.spec, exchange, letter, &message));
         }
         pass.steps += 1;
         Ok(pass.routed.as_ref())
@@ -630,13 +651,14 @@ impl Forwarder {
                 let Err(index) = fanout.targets.binary_search(&target) else { continue };
                 fanout.targets.insert(index, target);
                 fanout.unsettled += 1;
-                let lane = self.lanes.entry(target).or_insert_with(|| Lane::new(cx.now, window));
+                let id = self.lane_for(target, routed.content.message());
+                let lane = self.lanes.entry(id).or_insert_with(|| Lane::new(cx.now, window));
                 if lane.backlog.is_empty()
                     && lane.can_send(cx.now)
                     && !needs_pacing(cx, source.spec, target, false)
                     && cx.reserve(PoolKind::DeadLetters, source.spec.id, 0).is_some()
                 {
-                    publish(cx, source, lane, target, letter, routed);
+                    publish(cx, source, lane, id, letter, routed);
                 } else {
                     lane.backlog.push_back(letter);
                 }
@@ -754,7 +776,7 @@ impl Forwarder {
             return;
         }
         let stuck = self.lanes.iter().find(|(_, lane)| lane.progress_at + WARN_AFTER <= cx.now);
-        if let Some((&target, _)) = stuck
+        if let Some((&(target, _), _)) = stuck
             && let Some(target) = cx.router.state().queue_by_id(target)
         {
             let cause = format!("target queue '{}' is unavailable or full", target.name);
@@ -799,13 +821,13 @@ fn publish(
     cx: &mut ShardContext,
     source: SourceQueue<'_>,
     lane: &mut Lane,
-    target: QueueId,
+    id @ (target, _): LaneId,
     letter: PendingLetter,
     routed: &RoutedLetter,
 ) {
     let bytes = routed.bytes();
     lane.on_sent(letter, bytes);
-    let receipt = ForwardReceipt::for_queue(cx, source.spec, letter.seq, target, bytes);
+    let receipt = ForwardReceipt::for_queue(cx, source.spec, letter.seq, id, bytes);
     let enqueue = Enqueue {
         queue: target,
         content: routed.content.clone(),

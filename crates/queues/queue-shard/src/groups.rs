@@ -1,6 +1,7 @@
 //! Answers [`QueueOp::Groups`](crate::command::QueueOp::Groups) from the state of a queue.
 
 use model::groups::{GroupList, ListedGroup, MemberPage};
+use model::history::History;
 use model::id::Seq;
 use model::scheduling::{GroupId, GroupSelection, GroupState};
 use model::time::Timestamp;
@@ -18,6 +19,8 @@ pub enum GroupsRequest {
     List { selection: GroupSelection, reply_tx: oneshot::Sender<Option<GroupList>> },
     /// Lists the messages of a group from `first` on.
     Members { id: GroupId, first: Seq, reply_tx: oneshot::Sender<Option<MemberPage>> },
+    /// Copies the history, and tells its length. This one concerns no group.
+    History { reply_tx: oneshot::Sender<(History, u32)> },
 }
 
 impl GroupsRequest {
@@ -41,6 +44,10 @@ impl GroupsRequest {
                 let groups = states.into_iter().map(describe).collect();
                 let by = queue.settings().scheduling.groups.as_ref().map(|it| it.by.clone());
                 send_reply(reply_tx, queue.has_groups().then_some(GroupList { groups, by, now }));
+            }
+            Self::History { reply_tx } => {
+                let history = queue.history().cloned().unwrap_or_default();
+                send_reply(reply_tx, (history, queue.settings().history_length));
             }
             Self::Members { id, first, reply_tx } => {
                 send_reply(reply_tx, queue.group_members(id, first));

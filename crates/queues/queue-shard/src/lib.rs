@@ -40,6 +40,7 @@ pub mod memory;
 pub mod outboxes;
 pub mod queue_type;
 pub mod read_retry;
+pub mod returning;
 pub mod router;
 pub mod rpc;
 pub mod settings;

@@ -147,7 +147,11 @@ impl Content for MessageContent<'_> {
     }
 
     fn is_delayed(&self) -> bool {
-        self.properties.headers.and_then(DelayRequest::parse).is_some()
+        let version = self.origin.map_or(model::version::INITIAL, |(_, state)| state.version());
+        self.properties
+            .headers
+            .and_then(DelayRequest::parse)
+            .is_some_and(|it| it.version() <= version)
     }
 }
 

@@ -1,5 +1,6 @@
 //! The effective settings of a queue, which differ by its type.
 
+use message::group::group_id;
 use metadata::effective::QueueSettings;
 use metadata::objects::Name;
 use metadata::objects::queue::{Queue, QueueKind};
@@ -80,9 +81,16 @@ impl TypeSettings {
             scheduling: effective.scheduling.clone(),
             max_priority: effective.max_priority,
             single_active_consumer: effective.single_active_consumer,
-            consumer_timeout: effective.consumer_timeout.or(defaults.consumer_timeout),
+            consumer_timeout: effective
+                .consumer_timeout
+                .or(defaults.consumer_timeout.filter(|_| queue.takes_default_timeout())),
             auto_delete: queue.auto_delete,
             semantics,
+            paused_groups: queue.paused_groups.iter().map(|key| group_id(key.as_bytes())).collect(),
+            history_length: effective
+                .history_length
+                .filter(|_| queue.has_raft_group())
+                .unwrap_or(0),
             safeguards: effective.safeguards.map(|safeguards| Safeguards {
                 is_expiry_imposed: is_expiry_imposed(queue, effective, defaults),
                 unverified_downtime: defaults.downtime.filter(|_| !safeguards.is_store),
@@ -137,6 +145,10 @@ impl TypeSettings {
             Self::Stream(stream) => stream.deduplication.as_ref(),
             Self::Classic(_) | Self::Delay(_) | Self::Retained(_) => None,
         }
+    }
+
+    pub(crate) fn keeps_history(&self) -> bool {
+        self.queue().is_some_and(|queue| queue.history_length > 0)
     }
 
     /// Whether the queue is deleted when it has been unused for some time (`x-expires`).

@@ -35,6 +35,8 @@ pub struct QueueView {
     pub deduplication_keys: Option<u64>,
     /// Publishes dropped as duplicates since the queue was created.
     pub duplicates: u64,
+    /// The single active consumers of a stream that wait for another one to leave.
+    pub standbys: Vec<ConsumerId>,
     /// See [`Queue::evicted_count`].
     pub evicted: u64,
     /// `None` for the internal queues of delayed and retained messages.

@@ -12,6 +12,8 @@ use model::time::{Millis, Timestamp};
 pub const OFFSET: &str = "x-stream-offset";
 /// The argument that makes the broker store the consumer's position under its tag.
 pub const TRACKING: &str = "x-stream-automatic-offset-tracking";
+/// The argument that lets only one of the consumers with a tag read at a time.
+pub const SINGLE_ACTIVE: &str = "x-single-active-consumer";
 pub const FILTER: &str = "x-stream-filter";
 const MATCH_UNFILTERED: &str = "x-stream-match-unfiltered";
 const FILTER_VALUE_HEADER: &str = "x-stream-filter-value";

@@ -123,7 +123,8 @@ impl Converter {
             let is_due = |queue: &&Arc<Queue>| match copies {
                 _ if queue.home != metadata.local_id() => false,
                 _ if is_evacuating => state.is_convertible(queue),
-                copies => copies.is_some_and(|copies| state.needs_conversion(queue, copies)),
+                Some(copies) => state.needs_conversion(queue, copies),
+                None => state.lacks_group_for_history(queue),
             };
             let mut due: Vec<_> = state.all_queues().filter(is_due).cloned().collect();
             if due.is_empty() && self.delete_empty_journals(&state).await {
@@ -162,19 +163,17 @@ impl Converter {
         let Some(first) = queues.first() else { return Vec::new() };
         let room_on_peers =
             if is_forced { u64::MAX } else { self.room_on_peers(state, first.id).await };
-        if room_on_peers == 0 {
-            return Vec::new();
-        }
         let mut sources = Vec::new();
-        for queue in queues {
+        for queue in queues.into_iter().filter(|it| room_on_peers > 0 || state.keeps_history(it)) {
             sources.extend(Source::measure(&self.services, state, queue).await);
         }
         sources.sort_by_key(|source| source.bytes);
-        // A conversion gains nothing unless the group can then grow.
+        // Without a history, a conversion gains nothing unless the group can then grow.
         let mut total = room.margin;
         sources.retain(|source| {
             total += source.bytes;
-            total <= room_on_peers && (is_forced || room.fits(total - room.margin))
+            (total <= room_on_peers || state.keeps_history(&source.queue))
+                && (is_forced || room.fits(total - room.margin))
         });
         let large = sources.split_off(sources.partition_point(|it| it.bytes <= SMALL_BYTES));
         let (count, mut failures) = (sources.len() + large.len(), Vec::new());

@@ -30,13 +30,14 @@ use std::time::Duration;
 
 use client_api::mailbox::Mailbox;
 use client_api::request::{
-    ChannelId, Consume, Delivery, Error, FetchedMessage, Flow, Outcome, Reply, Request,
+    ChannelId, Consume, Delivery, Error, FetchedMessage, Flow, Outcome, Reply, Request, Unsettled,
 };
 use futures_util::FutureExt as _;
 use metadata::access::{Access, Right};
 use metadata::objects::queue::{Location, Queue, QueueKind};
 use metadata::{arguments, scheduling};
 use model::id::{ConsumerId, QueueId, Seq};
+use model::job::{DeliveryNote, Note};
 use model::refusal::code;
 use model::time::Millis;
 use model::version::V2;
@@ -113,6 +114,7 @@ impl Gateway {
             Request::Get { channel, queue, no_ack, max_bytes } => {
                 self.get(channel, &queue, no_ack, max_bytes).await
             }
+            Request::Note { delivery, note } => self.note(delivery, note).map(done),
             Request::Commit { channel, publishes, mut settlements } => {
                 for (unsettled, _) in &mut settlements {
                     self.consumers.release_fetched(channel, unsettled);
@@ -382,6 +384,24 @@ impl Gateway {
         result
     }
 
+    /// Needs no permission: the connection holds the delivery, and could settle it.
+    fn note(&mut self, delivery: Unsettled, note: Option<Note>) -> Result<(), Error> {
+        let Unsettled { queue, seq, consumer: holder } = delivery;
+        let state = &self.phase.session()?.state;
+        state.require_version(V2, "the commands of amq.jobs")?;
+        if let Some(stream) = state.queue_by_id(queue).filter(|it| it.kind == QueueKind::Stream) {
+            return Err(Error::precondition(format!(
+                "invalid command to amq.jobs: the delivery is from stream '{}' in vhost '{}', which \
+                 does not retry or dead-letter messages",
+                stream.name, stream.vhost
+            )));
+        }
+        if let Some(note) = note {
+            self.outbox.stage(queue, QueueCommand::Notes(vec![DeliveryNote { holder, seq, note }]));
+        }
+        Ok(())
+    }
+
     /// A queue without a Raft group is told which connection settles a fetched message, because it may have
     /// given that message to another.
     pub(super) fn stage_settlement(
@@ -427,6 +447,7 @@ impl Gateway {
         if holds_messages {
             stream::refuse_offset(&queue, &consume)?;
         } else {
+            stream::prepare_single_active(&self.phase.session()?.state, &queue, &mut consume)?;
             if stream::check_consume(&queue, &consume)?.is_tracked {
                 self.check_trackable(&queue, &consume.tag).await?;
             }

@@ -142,8 +142,10 @@ impl VhostSession {
         default: Option<Millis>,
     ) -> Option<Millis> {
         if self.last_timeout.is_none_or(|(cached, _)| cached != id) {
-            let timeout = self.state.effective_queue(self.state.queue_by_id(id)?).consumer_timeout;
-            self.last_timeout = Some((id, timeout.or(default)));
+            let queue = self.state.queue_by_id(id)?;
+            let default = default.filter(|_| queue.takes_default_timeout());
+            self.last_timeout =
+                Some((id, self.state.effective_queue(queue).consumer_timeout.or(default)));
         }
         self.last_timeout?.1
     }

@@ -3,11 +3,13 @@
 use amq_protocol_types::{AMQPValue, FieldTable};
 use client_api::request::{Consume, Error, Flow};
 use metadata::objects::queue::Queue;
+use metadata::state::State;
 use model::stream::{OffsetCommand, OffsetReply};
+use model::version::V2;
 use queue_shard::rpc::command::QueueCommand;
 use queue_shard::rpc::response::Reply as QueueReply;
 use stream_core::log::MAX_TRACKED_OFFSETS;
-use stream_core::options::{ConsumerOptions, OFFSET, TRACKING};
+use stream_core::options::{ConsumerOptions, OFFSET, SINGLE_ACTIVE, TRACKING};
 
 use crate::Gateway;
 
@@ -57,6 +59,29 @@ pub(crate) fn check_consume(queue: &Queue, consume: &Consume) -> Result<Consumer
         return Err(Error::precondition(text));
     }
     Ok(options)
+}
+
+/// Makes a single active consumer track its offset, from which its standby continues. Refuses one that
+/// could have no standby with 406.
+pub(crate) fn prepare_single_active(
+    state: &State,
+    queue: &Queue,
+    consume: &mut Consume,
+) -> Result<(), Error> {
+    let Some(value) = consume.arguments.inner().get(SINGLE_ACTIVE) else { return Ok(()) };
+    let problem = match value.as_bool() {
+        Some(false) => return Ok(()),
+        None => "expected a boolean",
+        Some(true) if consume.tag.starts_with("amq.ctag-") => {
+            "give the consumer and its standbys the same consumer tag"
+        }
+        Some(true) => {
+            consume.arguments.insert(TRACKING.into(), true.into());
+            return state.require_version(V2, "single active consumers of streams");
+        }
+    };
+    let object = describe(queue);
+    Err(Error::precondition(format!("invalid arg '{SINGLE_ACTIVE}' for {object}: {problem}")))
 }
 
 impl Gateway {

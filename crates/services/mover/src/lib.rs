@@ -14,6 +14,7 @@
 //! their types and nodes do not matter, and it stores nothing: if it stops for any reason, every
 //! message is in its source, its target or both.
 
+mod filter;
 pub mod shovel;
 #[cfg(test)]
 mod tests;

@@ -65,7 +65,9 @@ impl Queues {
         seqs.retain(|seq| match (step, self.source.get_mut(&seq.0)) {
             (MoveStep::Acquire, Some(holder)) => *holder.get_or_insert(connection) == connection,
             (MoveStep::Remove, Some(holder)) => *holder == Some(connection),
-            (MoveStep::Delete | MoveStep::Parked(_), _) | (_, None) => false,
+            (MoveStep::Delete | MoveStep::Parked(_) | MoveStep::EndDelay(_), _) | (_, None) => {
+                false
+            }
         });
         for seq in seqs.iter().filter(|_| step == MoveStep::Remove) {
             assert!(self.target.contains(&seq.0), "{seq} is removed without a confirm");

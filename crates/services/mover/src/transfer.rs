@@ -17,11 +17,13 @@ use metadata::state::State;
 use model::cursor::{Cursor, SeqRange};
 use model::id::{ConnectionId, QueueId, Seq};
 use model::message::Message;
+use model::settings::Deduplication;
 use model::settings::Overflow;
 use queue_core::command::Detach;
 use queue_shard::command::{Command, ConfirmTarget, Content, Enqueue, MoveCommand, MoveStep};
 use queue_shard::dead_letter::replay;
 use queue_shard::forwarder::ForwardReceipt;
+use queue_shard::returning;
 use queue_shard::router::Router;
 use queue_shard::rpc::command::{Admission, QueueCommand};
 use queue_shard::rpc::reply_to::ReplyTo;
@@ -31,6 +33,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::MoveHost;
+use crate::filter::Filter;
 use crate::window::{RetryDelay, SendWindow};
 
 /// Maximum messages in a batch. A batch also ends at [`Page::TARGET_BYTES`].
@@ -56,6 +59,9 @@ pub(crate) struct Plan {
     /// `None` for a replay.
     destination: Option<Arc<Queue>>,
     ids: Option<BTreeSet<u64>>,
+    filter: Filter,
+    /// That of the source.
+    deduplication: Option<Deduplication>,
     limit: u64,
 }
 
@@ -66,7 +72,8 @@ impl Plan {
         access: Access,
         request: MoveRequest,
     ) -> Result<Self, Refusal> {
-        let MoveRequest { vhost, source, destination, ids, limit, .. } = request;
+        let MoveRequest { vhost, source, destination, ids, group, reason, limit, .. } = request;
+        let filter = Filter::new(group, reason)?;
         check_permissions(state, &access, &source)?;
         if destination.as_ref() == Some(&source) {
             return Err(Refusal::invalid(
@@ -92,7 +99,17 @@ impl Plan {
         };
         let destination = destination.map(find).transpose()?;
         let limit = limit.unwrap_or(u64::MAX);
-        Ok(Self { user, authorized_at: Instant::now(), access, source, destination, ids, limit })
+        Ok(Self {
+            user,
+            authorized_at: Instant::now(),
+            access,
+            deduplication: state.effective_queue(&source).deduplication,
+            source,
+            destination,
+            ids,
+            filter,
+            limit,
+        })
     }
 
     /// Checks that the user may still perform the move, and that its queues still exist.
@@ -140,7 +157,9 @@ impl Plan {
             }
             if self.ids.as_ref().is_none_or(|ids| ids.contains(&seq.0)) {
                 found += 1;
-                batch.copies.extend(self.address(state, *seq, message, &mut batch.skipped));
+                if self.filter.matches(state, &self.source, self.destination.is_none(), message) {
+                    batch.copies.extend(self.address(state, *seq, message, &mut batch.skipped));
+                }
             }
         }
         if let Some(ids) = &self.ids {
@@ -165,6 +184,7 @@ impl Plan {
         let copy = |target: &Arc<Queue>, origin| {
             let detached = label.map(|_| Label::detach(message));
             let message = replay::moved_copy(detached.as_ref().unwrap_or(message), origin);
+            let message = returning::mark(message, &self.source.name, self.deduplication.as_ref());
             Some(MessageCopy { seq, target: Arc::clone(target), message })
         };
         if let Some(destination) = &self.destination {
@@ -500,7 +520,11 @@ impl<H: MoveHost> Transfer<H> {
                 priority: options.priority,
                 ttl: options.ttl,
                 restored: None,
-                admission: Admission::MovedIfRoom,
+                admission: if self.plan.destination.is_some() {
+                    Admission::MovedIfRoom
+                } else {
+                    Admission::Replayed
+                },
                 confirm_target: ConfirmTarget::Forwarder(Box::new(receipt)),
             }));
         }

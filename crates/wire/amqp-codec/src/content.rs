@@ -90,6 +90,11 @@ impl MessageAssembler {
         self.remaining == 0
     }
 
+    /// See [`Message::route`].
+    pub fn route(&self) -> &[u8] {
+        &self.buffer[..self.route_end]
+    }
+
     /// The size of the message once it is complete.
     pub fn final_len(&self) -> u64 {
         self.remaining.saturating_add(self.buffer.len() as u64)

@@ -214,11 +214,7 @@ impl Plan {
             let count =
                 policy.contains_key(copies::MODE_KEY).then(|| source.target_copies(queue, 1));
             let commands = by_storage.entry((queue.journal.as_deref(), count)).or_default();
-            commands.push(declare_queue(queue));
-            if queue.is_paused {
-                let (vhost, name) = (vhost.clone(), queue.name.clone());
-                commands.push(Command::SetQueuePaused { vhost, name, paused: true });
-            }
+            commands.extend(recreate_queue(queue));
         }
         for ((journal, count), declarations) in by_storage {
             let (key, value) =
@@ -356,7 +352,23 @@ pub(super) fn add_new_queue(definitions: &mut State, queue: &Queue) -> Result<()
     Ok(())
 }
 
-pub(super) fn declare_queue(queue: &Queue) -> Command {
+/// Declares a queue, and repeats what operators have done to it.
+pub(super) fn recreate_queue(queue: &Queue) -> Vec<Command> {
+    let (vhost, name, paused) = (|| queue.vhost.clone(), || queue.name.clone(), true);
+    let mut commands = vec![declare_queue(queue)];
+    if queue.is_paused {
+        commands.push(Command::SetQueuePaused { vhost: vhost(), name: name(), paused });
+    }
+    if !queue.overrides.is_empty() {
+        let changes = queue.overrides.clone();
+        commands.push(Command::ChangeQueue { vhost: vhost(), name: name(), changes });
+    }
+    let pause = |group| Command::SetGroupPaused { vhost: vhost(), name: name(), group, paused };
+    commands.extend(queue.paused_groups.iter().cloned().map(pause));
+    commands
+}
+
+fn declare_queue(queue: &Queue) -> Command {
     let arguments = deduplication::without_invalid_arguments(&queue.arguments, queue.kind);
     let mut arguments = scheduling::without_invalid_arguments(&arguments, queue.kind);
     arguments.insert("x-queue-type".into(), AMQPValue::LongString(queue.kind.as_str().into()));

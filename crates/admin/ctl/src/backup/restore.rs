@@ -27,7 +27,7 @@ use ureq::http::Method;
 
 use super::file::{Kind, Position, Reader};
 use super::offsets::StreamEnd;
-use super::plan::{Plan, add_new_queue, declare_queue};
+use super::plan::{Plan, add_new_queue, recreate_queue};
 use super::routes::find_targets;
 use super::{
     Progress, Totals, decode_page, describe, fetch_definitions, is_saved, offsets, open_stdio,
@@ -273,7 +273,7 @@ impl Backup {
                 let is_new = source.queue(&queue.vhost, &queue.name).is_none();
                 if is_new && definitions.vhost(&queue.vhost).is_some() {
                     add_new_queue(source, &queue).and(add_new_queue(definitions, &queue))?;
-                    restore.iter().try_for_each(|it| it.apply(cx, &[declare_queue(&queue)]))?;
+                    restore.iter().try_for_each(|it| it.apply(cx, &recreate_queue(&queue)))?;
                     progress.queue_count += 1;
                 }
                 known.insert(key(&queue), Arc::new(queue));

@@ -81,15 +81,55 @@ pub enum QueueCommand {
         #[command(flatten)]
         loss: LossOptions,
     },
-    /// Stops the deliveries of a queue until it is resumed. Publishing continues.
+    /// Lists the rates, limits and back-off of a queue, and where each value comes from.
+    ListQueueSettings {
+        /// Queue name.
+        queue: String,
+    },
+    /// Changes the rates, limits, back-off or groups of a queue while it runs.
+    ///
+    /// Each value replaces that of the argument and of the policy, and applications can go on declaring
+    /// the queue as before.
+    #[command(after_help = examples(&[
+        "change_queue emails delivery-rate=100/s max-unacked=none",
+        "change_queue emails delivery-rate=",
+    ]))]
+    ChangeQueue {
+        /// Queue name.
+        queue: String,
+        /// Policy keys. The value `none` removes a limit, and an empty one undoes the change.
+        #[arg(value_name = "KEY=VALUE", required = true)]
+        settings: Vec<String>,
+        #[command(flatten)]
+        loss: LossOptions,
+    },
+    /// Stops the deliveries of a queue or message group until it is resumed. Publishing continues.
     PauseQueue {
         /// Queue name.
         name: String,
+        /// Pause only the messages with this group key.
+        #[arg(long, value_name = "KEY")]
+        group: Option<String>,
     },
-    /// Resumes the deliveries of a paused queue.
+    /// Resumes the deliveries of a paused queue or message group.
     ResumeQueue {
         /// Queue name.
         name: String,
+        /// The key of the paused group.
+        #[arg(long, value_name = "KEY")]
+        group: Option<String>,
+    },
+    /// Makes messages that wait for a retry ready at once.
+    #[command(after_help = examples(&["retry_now webhooks --group ada"]))]
+    RetryNow {
+        /// Queue name.
+        queue: String,
+        /// Which messages to retry.
+        #[command(flatten)]
+        selection: SelectedMessages,
+        /// Retry all waiting messages.
+        #[arg(long, group = "selection")]
+        all: bool,
     },
     /// Removes all messages except unacknowledged ones, or those of one message group.
     PurgeQueue {
@@ -122,9 +162,12 @@ pub enum QueueCommand {
         /// List the groups that have been blocked for the longest time.
         #[arg(long, conflicts_with = "key")]
         blocked: bool,
-        /// List the groups whose first message has exceeded the delivery limit.
+        /// List the groups whose first message has failed for good.
         #[arg(long, conflicts_with_all = ["key", "blocked"])]
         parked: bool,
+        /// List only the keys of the paused groups.
+        #[arg(long, conflicts_with_all = ["key", "blocked", "parked"])]
+        paused: bool,
         /// List only the group with this key.
         #[arg(long)]
         key: Option<String>,
@@ -136,19 +179,19 @@ pub enum QueueCommand {
         queue: String,
         /// Which messages to retry.
         #[command(flatten)]
-        parked: ParkedMessages,
+        selection: SelectedMessages,
         /// Retry all parked groups.
-        #[arg(long, group = "parked")]
+        #[arg(long, group = "selection")]
         all: bool,
     },
-    /// Deletes the first message of parked groups, so that they continue with the next.
+    /// Dead-letters or deletes the first message of parked groups, so that they continue with the next.
     #[command(after_help = examples(&["skip_parked orders --group ada"]))]
     SkipParked {
         /// Queue name.
         queue: String,
         /// Which messages to delete.
         #[command(flatten)]
-        parked: ParkedMessages,
+        selection: SelectedMessages,
         #[command(flatten)]
         loss: LossOptions,
     },
@@ -167,7 +210,7 @@ pub enum QueueCommand {
         #[arg(long, default_value_t = 256)]
         truncate: usize,
     },
-    /// Finds a message in the queues and recent discards of a virtual host.
+    /// Finds a message in the queues, histories and recent discards of a virtual host.
     ///
     /// Also prints what the search did not cover. Ctrl-C stops it and prints the results so far.
     /// If nothing is found, exits with 1 after a complete search, and otherwise with 3.
@@ -231,7 +274,7 @@ pub enum QueueCommand {
         /// Consumer tag.
         consumer: String,
     },
-    /// Lists the pending messages of a delayed exchange in order of their due time.
+    /// Lists the pending and overdue messages of a delayed exchange in order of their due time.
     ///
     /// The column `due` is in milliseconds since the Unix epoch.
     ListDelayedMessages {
@@ -243,6 +286,18 @@ pub enum QueueCommand {
         /// The cursor that an earlier run printed.
         #[arg(long)]
         cursor: Option<String>,
+    },
+    /// Routes pending messages of a delayed exchange at once.
+    #[command(after_help = examples(&["deliver_delayed_messages reminders --all"]))]
+    DeliverDelayedMessages {
+        /// Exchange name.
+        exchange: String,
+        /// Comma-separated IDs of the messages, as printed by `list_delayed_messages`.
+        #[arg(long, value_delimiter = ',', required_unless_present = "all")]
+        ids: Option<Vec<String>>,
+        /// Route all pending messages.
+        #[arg(long, conflicts_with = "ids")]
+        all: bool,
     },
     /// Removes a pending message from a delayed exchange.
     CancelDelayedMessage {
@@ -382,6 +437,12 @@ pub struct MoveOptions {
     /// Comma-separated IDs of the messages. Defaults to all ready messages.
     #[arg(long, value_delimiter = ',')]
     pub ids: Vec<u64>,
+    /// Only the messages with this group key. For dead letters, it is the key in their own queue.
+    #[arg(long, value_name = "KEY")]
+    pub group: Option<String>,
+    /// Only the messages that were dead-lettered or set aside for this reason, such as `rejected`.
+    #[arg(long)]
+    pub reason: Option<String>,
     /// Maximum number of messages to move, oldest first.
     #[arg(long)]
     pub limit: Option<NonZeroU64>,
@@ -390,14 +451,14 @@ pub struct MoveOptions {
     pub no_wait: bool,
 }
 
-/// Selects parked messages.
+/// Selects parked or waiting messages.
 #[derive(Debug, Args)]
-#[group(id = "parked", required = true, multiple = false)]
-pub struct ParkedMessages {
+#[group(id = "selection", required = true, multiple = false)]
+pub struct SelectedMessages {
     /// The key of one group.
     #[arg(long, value_name = "KEY")]
     pub group: Option<String>,
-    /// Comma-separated IDs of the messages, as printed by `list_groups --parked`.
+    /// Comma-separated IDs of the messages, as printed by `list_groups` or `browse_messages`.
     #[arg(long, value_delimiter = ',')]
     pub ids: Option<Vec<String>>,
 }

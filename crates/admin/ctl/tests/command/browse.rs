@@ -51,7 +51,7 @@ fn list_groups_encodes_the_key_and_shows_the_holder() {
         "holder":{"consumer_tag":"t","connection_name":"c"}}]"#;
     let (_, out, _, requests) =
         run_ctl(&["-s", "list_groups", "q", "--key", "a&b"], &[(200, groups)]);
-    assert_eq!(out, "a&b\t3\t1\t0\t7\t5\tt\tc\t\t9\t\n");
+    assert_eq!(out, "a&b\t3\t1\t0\t7\t5\tt\tc\t\t9\t\t\n");
     assert_eq!(requests, ["GET /api/queues/%2F/q/groups?key=a%26b"]);
 }
 

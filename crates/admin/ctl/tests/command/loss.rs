@@ -48,9 +48,17 @@ fn the_count_is_printed_first_and_a_busy_queue_fails_no_script() {
 #[test]
 fn a_dry_run_sends_only_the_preview() {
     for command in COMMANDS {
-        let (exit, out, _, requests) =
-            run_ctl(&[command, &["--dry-run"][..]].concat(), &[LOSS, DONE]);
-        assert!(exit == Exit::Success && out.starts_with(COUNT), "{command:?}: {out}");
+        let has_effects = matches!(command[0], "set_policy" | "set_operator_policy");
+        let responses = [(200, r#"{"applies":1,"count":2}"#), LOSS, DONE];
+        let (exit, out, _, mut requests) = run_ctl(
+            &[command, &["--dry-run"][..]].concat(),
+            &responses[usize::from(!has_effects)..],
+        );
+        assert!(exit == Exit::Success && out.contains(COUNT), "{command:?}: {out}");
+        if has_effects {
+            assert!(out.starts_with("The policy would apply to 1 of 2 matching objects."), "{out}");
+            assert!(requests.remove(0).starts_with("POST /api/dry-run/"));
+        }
         assert!(out.ends_with("--shown 7-0-9-40\n"), "{out}");
         assert!(requests.len() == 1 && requests[0].contains(" /api/loss/"), "{requests:?}");
     }

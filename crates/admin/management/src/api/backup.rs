@@ -206,6 +206,8 @@ fn is_definition(command: &Command) -> bool {
             | Command::DeclareQueue(_)
             | Command::DeleteQueue { .. }
             | Command::SetQueuePaused { .. }
+            | Command::SetGroupPaused { .. }
+            | Command::ChangeQueue { .. }
             | Command::Bind(_)
             | Command::PutPolicy(_)
             | Command::DeletePolicy { .. }

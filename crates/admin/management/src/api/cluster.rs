@@ -432,6 +432,8 @@ mod tests {
             journal: None,
             delayed_exchange: None,
             is_paused: false,
+            paused_groups: <_>::default(),
+            overrides: <_>::default(),
             conversion: None,
             members: (1..=3).map(|node| Member::initial(QueueId(id), NodeId(node))).collect(),
         };

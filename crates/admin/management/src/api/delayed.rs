@@ -51,7 +51,7 @@ struct PendingMessagePage {
     token: String,
 }
 
-/// A message whose delay has not elapsed.
+/// A message that a delayed exchange still holds.
 #[derive(Debug, Serialize, ToSchema)]
 struct PendingMessage {
     /// The sequence number in the delay queue, in decimal.
@@ -65,6 +65,8 @@ struct PendingMessage {
     delay_id: Option<String>,
     /// The size of the body.
     payload_bytes: u32,
+    /// It is due, and waits for a queue or message group that is full or unavailable.
+    overdue: bool,
 }
 
 impl From<DelayedMessage> for PendingMessage {
@@ -76,11 +78,12 @@ impl From<DelayedMessage> for PendingMessage {
             message_id: message.message_id,
             delay_id: message.delay_id,
             payload_bytes: message.body_bytes,
+            overdue: message.is_overdue,
         }
     }
 }
 
-/// Lists the pending messages of a delayed exchange.
+/// Lists the pending and overdue messages of a delayed exchange.
 ///
 /// Requires read permission on the exchange. Fails with 400 for an exchange of another type.
 #[utoipa::path(get, path = "/exchanges/{vhost}/{exchange}/delayed", params(DelayedParams),

@@ -1,4 +1,5 @@
-//! `/find/VHOST`: searches the queues and the recent discards of a virtual host for a message.
+//! `/find/VHOST`: searches the queues, their histories and the recent discards of a virtual host for a
+//! message.
 //!
 //! A search is a series of bounded *steps*, one per request. Its whole state is in the cursor, so
 //! each step checks permissions again, and a client cancels by not continuing.
@@ -6,6 +7,8 @@
 //! The search reads the first page of each queue, in the order of their IDs, before it continues
 //! the longer queues in turn. Thus a backlog does not delay the other queues, and the order does
 //! not depend on lengths, which change between steps.
+
+mod settled;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -27,6 +30,7 @@ use metadata::objects::queue::{Queue, QueueKind};
 use model::cursor::{Cursor, SeqRange};
 use model::discards::Source;
 use model::id::QueueId;
+use model::job::{ERROR_HEADER, MAX_ERROR_BYTES};
 use model::refusal::RefusalKind;
 use model::scheduling::WaitReason;
 use model::unacknowledged::UnacknowledgedQuery;
@@ -59,7 +63,7 @@ const UNLISTED: &str = "counted, but not listed";
 const NEVER_COVERED: [&str; 3] = [
     "Discards that you may not read, or that a node has forgotten, as it does when it restarts",
     "Transient messages that a restart has dropped, and those that a stream's retention has removed",
-    "Messages that were acknowledged, or delivered without acknowledgement: they leave no trace",
+    "Messages that were acknowledged, unless their queue has x-history-length and still remembers them",
 ];
 
 pub(super) fn routes() -> Vec<Route> {
@@ -75,10 +79,12 @@ struct FindParams {
 }
 
 /// The results of one step of a search. Only `progress` includes the earlier steps.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Default, Serialize, ToSchema)]
 struct SearchStep {
     /// At most 100 matching messages that are still stored.
     items: Vec<FoundMessage>,
+    /// The matching messages in the histories of queues, at most 100 for each and newest first.
+    settled: Vec<settled::SettledMessage>,
     /// At most 100 matching messages that were discarded. Only the first step has any.
     discards: Vec<DiscardGroup>,
     /// The names of the queues that could not be searched, by reason.
@@ -93,7 +99,7 @@ struct SearchStep {
 }
 
 /// The progress of a search. The totals are current, so they can change between steps.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Default, Serialize, ToSchema)]
 struct SearchProgress {
     queues: usize,
     /// The queues that have been searched, are empty or have been skipped.
@@ -144,6 +150,8 @@ response! {
         death_reason: String = last_death(entry, "reason"),
         /// The queue that it left then.
         death_queue: String = last_death(entry, "queue"),
+        /// The last error that a worker has reported.
+        last_error: String = entry.message.header(ERROR_HEADER).and_then(|it| Some(it.as_text()?.chars().take(MAX_ERROR_BYTES).collect())),
         /// The client that holds an `unacknowledged` message.
         holder: MessageHolder,
     }
@@ -211,7 +219,7 @@ impl Position {
     }
 }
 
-/// Finds a message in the queues, streams, delayed exchanges and recent discards of a virtual host.
+/// Finds a message in the queues, histories, streams, delayed exchanges and recent discards of a virtual host.
 ///
 /// Requires `term`, `message_id` or `correlation_id`. One request searches for about a second; pass
 /// `next` as `cursor` until it is null. Only messages that the user may read are found. Searching
@@ -252,17 +260,18 @@ async fn search_queues(
     let infos = cx.cluster_stats(query).await.queues;
     let mut unread: VecDeque<QueueId> =
         queues.range(QueueId(position.next_queue)..).map(|(id, _)| *id).collect();
-    unread.retain(|id| !infos.get(id).is_some_and(is_known_empty));
+    unread.retain(|id| {
+        !infos.get(id).is_some_and(is_known_empty) || settled::has_history(cx, queues[id])
+    });
     // A queue may have been deleted, and a client can put any ID into a cursor.
     position.open.retain(|(id, _)| queues.contains_key(id));
 
-    let (mut items, mut held) = (Vec::new(), Vec::new());
-    let mut skipped: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let (mut items, mut held, mut step) = (Vec::new(), Vec::new(), SearchStep::default());
     let deadline = Instant::now() + MAX_TIME;
     for _ in 0..MAX_ROUNDS {
         let (mut round, mut reads) = (Vec::new(), Vec::new());
         while round.len() < CONCURRENT_READS
-            && items.len() < MAX_MATCHES
+            && items.len().max(step.settled.len()) < MAX_MATCHES
             && Instant::now() < deadline
         {
             let has_room = position.open.len() + round.len() < MAX_OPEN_QUEUES;
@@ -271,7 +280,7 @@ async fn search_queues(
             let Some((id, range)) = next else { break };
             let queue = queues[&id];
             if let Some(reason) = find_obstacle(cx, access, queue, infos.get(&id)).await {
-                skipped.entry(reason).or_default().push(queue.name.to_string());
+                step.skipped_queues.entry(reason).or_default().push(queue.name.to_string());
                 continue;
             }
             round.push(queue);
@@ -280,7 +289,7 @@ async fn search_queues(
         let pages = join_all(reads).await;
         for (queue, page) in round.into_iter().zip(pages) {
             let Page { messages, mut next } = page.unwrap_or_else(|error| {
-                skipped.entry(error.reason).or_default().push(queue.name.to_string());
+                step.skipped_queues.entry(error.reason).or_default().push(queue.name.to_string());
                 Page::default()
             });
             let last_listed = messages.last().map_or(0, |entry| entry.seq.0);
@@ -311,6 +320,10 @@ async fn search_queues(
                 let properties = entry.message.properties();
                 items.push(FoundMessage::new(queue, infos.get(&queue.id), entry, &properties));
             }
+            // After the queue, so that a message that is settled meanwhile is found in one of them.
+            if next.is_none() && settled::has_history(cx, queue) {
+                settled::search(cx, queue, selector, &mut step).await;
+            }
             position.open.extend(next.map(|rest| (queue.id, rest)));
         }
     }
@@ -322,10 +335,6 @@ async fn search_queues(
     let remaining = unread.len() + position.open.len();
     SearchStep {
         items,
-        discards: Vec::new(),
-        skipped_queues: skipped,
-        unreachable_nodes: Vec::new(),
-        not_covered: Vec::new(),
         progress: SearchProgress {
             queues: queues.len(),
             queues_done: queues.len().saturating_sub(remaining),
@@ -333,6 +342,7 @@ async fn search_queues(
             messages_searched: position.searched,
         },
         next: (remaining > 0).then(|| position.format()),
+        ..step
     }
 }
 

@@ -73,6 +73,8 @@ struct MessageGroup {
     /// The ID of the message that has exceeded the delivery limit, and stops the group until it is
     /// retried or skipped.
     parked_id: Option<String>,
+    /// Whether an operator has stopped its deliveries.
+    paused: bool,
 }
 
 /// Lists up to 100 message groups of a queue, by default the largest.
@@ -114,6 +116,7 @@ async fn list(cx: RequestContext) -> ApiResult {
             holder: holder.map(|holder| describe_holder(&cx, holder, &connections)),
             due_at: state.due_at.map(to_wall_time),
             blocked_since: state.blocked_since.map(to_wall_time),
+            paused: state.is_paused,
             parked_id: state.parked.map(|seq| seq.to_string()),
         }
     };

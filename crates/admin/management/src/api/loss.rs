@@ -42,6 +42,8 @@ pub(super) enum Removal {
     /// The queue of a shovel from an exchange. Also as a parameter.
     Shovel,
     Vhost,
+    /// The settings of one queue.
+    Settings,
     SetPolicy,
     DeletePolicy,
     /// Also as a parameter.
@@ -178,6 +180,7 @@ async fn assess(cx: &RequestContext, removal: Removal) -> ApiResult<Assessment> 
             let all = cx.state.queues(vhost).map(AsRef::as_ref).collect();
             return Ok(count(cx, all, |_, stats| exactly(stats.map(QueueStats::messages))).await);
         }
+        Removal::Settings => vec![queues::settings::requested(cx).await?],
         Removal::SetPolicy => vec![Command::PutPolicy(policy()?)],
         Removal::DeletePolicy => {
             vec![Command::DeletePolicy { vhost: vhost.into(), name: name.into() }]

@@ -50,7 +50,7 @@ async fn list(cx: RequestContext) -> ApiResult {
     responses((status = 201, body = MoveStatus), (status = 412)))]
 async fn start(cx: RequestContext) -> ApiResult {
     let [vhost] = cx.params();
-    let NewMove { source, destination, replay, ids, limit } = cx.decode()?;
+    let NewMove { source, destination, replay, ids, group, reason, limit } = cx.decode()?;
     if destination.is_some() == replay {
         return Err(ApiError::bad_request("give either a destination or \"replay\": true"));
     }
@@ -62,6 +62,8 @@ async fn start(cx: RequestContext) -> ApiResult {
         source,
         destination,
         ids: ids.as_deref().map(parse_ids).transpose()?,
+        group,
+        reason,
         limit: limit.map(NonZeroU64::get),
         user_backend: cx.user.user_backend().map(str::to_owned),
     };

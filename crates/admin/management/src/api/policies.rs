@@ -12,6 +12,7 @@ use metadata::state::State;
 use super::access::Access;
 use super::context::RequestContext;
 use super::loss::Removal;
+use super::queues::settings::overruled_policy_keys;
 use super::router::{Route, handler};
 use crate::http::body::{JsonObject, decode};
 use crate::http::error::{ApiError, ApiResult};
@@ -77,7 +78,8 @@ async fn get_regular(cx: RequestContext) -> ApiResult {
 
 /// Sets a policy.
 ///
-/// The header `x-leveret-warning` names the matching queues that it skips because of their type.
+/// The header `x-leveret-warning` names the matching queues that it skips because of their type, or
+/// on which it has no effect.
 #[utoipa::path(put, path = "/policies/{vhost}/{name}", request_body = PolicySettings,
     responses((status = 201), (status = 204)))]
 async fn put_regular(cx: RequestContext) -> ApiResult<Response> {
@@ -85,7 +87,10 @@ async fn put_regular(cx: RequestContext) -> ApiResult<Response> {
     let policy = requested(&cx, &cx.body)?;
     authorize(&cx, vhost, name, Some(&policy)).await?;
     let is_new = cx.submit(Command::PutPolicy(policy)).await?;
-    let warning = describe_skipped(&cx.node.state(), vhost, name).map(|text| [(WARNING, text)]);
+    let state = cx.node.state();
+    let warning =
+        describe_skipped(&state, vhost, name).or_else(|| describe_overruled(&state, vhost, name));
+    let warning = warning.map(|text| [(WARNING, text)]);
     Ok((warning, ApiResponse::for_put(is_new)).into_response())
 }
 
@@ -129,6 +134,43 @@ fn describe_skipped(state: &State, vhost: &str, name: &str) -> Option<String> {
         skipped.len()
     );
     Some(text.trim_end().to_owned())
+}
+
+/// Names a queue in which the values of a policy do not apply, or says that other policies precede it
+/// in all queues that it matches. The text is ASCII.
+fn describe_overruled(state: &State, vhost: &str, name: &str) -> Option<String> {
+    let (policy, pattern) =
+        state.policy(vhost, name).zip(state.policy_pattern(vhost, name, false))?;
+    let (mut winner, mut applies, mut overruled) = (None, false, Vec::new());
+    for queue in state.queues(vhost).filter(|it| {
+        !it.is_internal() && policy.covers_queue(it.kind, &it.name) && pattern.matches(&it.name)
+    }) {
+        let settings = state.effective_queue(queue);
+        if settings.policy.as_deref() == Some(name) {
+            let keys = overruled_policy_keys(state, queue, &settings);
+            overruled.extend(
+                (!keys.is_empty()).then(|| format!("'{}': {}", queue.name, keys.join(", "))),
+            );
+            applies = true;
+        } else {
+            winner = settings.policy;
+        }
+    }
+    let text = match (overruled.first(), winner.filter(|_| !applies)) {
+        (Some(example), _) => format!(
+            "some keys have no effect on {} of the matching queues, such as {example}. To replace the \
+             value of an argument, run `leveretctl change_queue`",
+            overruled.len()
+        ),
+        (None, winner) => format!(
+            "the policy applies to no queue, because others such as '{}' precede it",
+            winner?
+        ),
+    };
+    let escape = |it: char| {
+        if it == ' ' || it.is_ascii_graphic() { it.into() } else { it.escape_default().to_string() }
+    };
+    Some(text.chars().map(escape).collect())
 }
 
 /// Deletes a policy.

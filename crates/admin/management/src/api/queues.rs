@@ -1,6 +1,7 @@
 //! `/queues`.
 
 mod row;
+pub(super) mod settings;
 
 use std::sync::Arc;
 
@@ -44,6 +45,10 @@ pub(super) fn routes() -> Vec<Route> {
         Route::new(Access::VhostPermission, handler!(pause)).changes_policies(),
         Route::new(Access::VhostPermission, handler!(resume)).changes_policies(),
         Route::new(Access::VhostPermission, handler!(run_action)),
+        Route::new(Access::Management, handler!(get in settings)),
+        Route::new(Access::VhostPolicymaker, handler!(change in settings))
+            .changes_policies()
+            .removes(Removal::Settings),
     ]
 }
 
@@ -209,13 +214,18 @@ async fn resume(cx: RequestContext) -> ApiResult {
     set_paused(&cx, false).await
 }
 
-async fn set_paused(cx: &RequestContext, paused: bool) -> ApiResult {
+/// Looks up the queue of a request that needs configure permission, and a classic or quorum queue.
+pub(super) async fn find_controlled(cx: &RequestContext) -> ApiResult<Arc<Queue>> {
     let [vhost, name] = cx.params();
     let access = cx.user.access(&cx.state, vhost).await?;
     cx.user
         .authorize(&access, |access| access.check_queue(&cx.state, Right::Configure, name))
         .await?;
-    let queue = cx.state.check_pause_queue(vhost, name)?;
+    Ok(cx.state.check_controlled_queue(vhost, name)?)
+}
+
+async fn set_paused(cx: &RequestContext, paused: bool) -> ApiResult {
+    let ([vhost, name], queue) = (cx.params(), find_controlled(cx).await?);
     cx.submit(Command::SetQueuePaused { vhost: vhost.into(), name: name.into(), paused }).await?;
     cx.node.wait_for_settings(queue.id).await?;
     Ok(ApiResponse::NoContent)

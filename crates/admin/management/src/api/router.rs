@@ -143,6 +143,7 @@ fn modules() -> Vec<Module> {
         ("features", super::features::routes),
         ("find", super::find::routes),
         ("groups", super::groups::routes),
+        ("waiting", super::waiting::routes),
         ("health", super::health::routes),
         ("journals", super::journals::routes),
         ("limits", super::limits::routes),

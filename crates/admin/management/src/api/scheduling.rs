@@ -3,8 +3,9 @@
 use admin_api::response;
 use admin_api::view::queue::QueueStats;
 use metadata::effective::QueueSettings;
-use model::scheduling::{GroupTotals, Grouping, Rate};
-use model::settings::DelayedRetry;
+use metadata::overrides::{self, NONE};
+use model::scheduling::{GroupMode, GroupTotals, Grouping, Scheduling};
+use model::settings::{AtLimit, DelayedRetry};
 
 response! {
     /// The effective settings and the totals of the message groups of a queue.
@@ -31,7 +32,7 @@ response! {
         rate: String = grouping.rules.rate.map(|rate| rate.to_string()),
         /// The deliveries that `rate` allows at once.
         burst: u32 = grouping.rules.rate.map(|rate| rate.burst),
-        /// The limit of ready messages per group.
+        /// The limit of messages per group that are ready or wait for a retry.
         max_length: u64 = grouping.rules.max_length,
         /// Since when the group that has been blocked longest has finished no message, in
         /// milliseconds since the Unix epoch.
@@ -48,51 +49,72 @@ pub(super) fn describe_retry(retry: DelayedRetry) -> String {
     format!("{} ({})", retry_type.as_str(), parts.join(", "))
 }
 
-/// The effective values by policy key.
-fn values(settings: &QueueSettings) -> [(&'static str, Option<String>); 9] {
-    let scheduling = &settings.scheduling;
-    let grouping = scheduling.groups.as_deref();
-    let rules = grouping.map(|grouping| grouping.rules);
-    let describe_rate = |rate: Rate| format!("{rate} (burst: {})", rate.burst);
-    [
-        ("delayed-retry", scheduling.retry.map(describe_retry)),
-        ("delivery-limit", settings.delivery_limit.map(|limit| limit.to_string())),
-        ("delivery-rate", scheduling.rate.map(describe_rate)),
-        ("max-unacked", scheduling.max_unacked.map(|max| max.to_string())),
-        ("group-by", grouping.map(|grouping| grouping.by.to_string())),
-        ("group-mode", rules.map(|rules| rules.mode.as_str().to_owned())),
-        ("group-concurrency", rules.and_then(|it| it.concurrency).map(|max| max.to_string())),
-        ("group-rate", rules.and_then(|it| it.rate).map(describe_rate)),
-        ("group-max-length", rules.and_then(|it| it.max_length).map(|max| max.to_string())),
-    ]
+/// The value that applies for one of the [keys that can be changed](overrides::keys).
+pub(super) fn effective_value(settings: &QueueSettings, key: &str) -> Option<String> {
+    let Scheduling { retry, rate, max_unacked, groups, .. } = &settings.scheduling;
+    let rules = groups.as_ref().map(|groups| groups.rules);
+    Some(match key {
+        "delayed-retry-type" => retry.as_ref()?.retry_type.as_str().to_owned(),
+        "delayed-retry-min" => retry.as_ref()?.min.0.to_string(),
+        "delayed-retry-max" => retry.as_ref()?.max.0.to_string(),
+        "delayed-retry-multiplier" => retry.as_ref()?.multiplier?.to_string(),
+        "delayed-retry-jitter" => retry.as_ref()?.jitter_percent.to_string(),
+        "delivery-limit" => settings.delivery_limit?.to_string(),
+        "consumer-timeout" => settings.consumer_timeout?.0.to_string(),
+        "max-length" => settings.max_length?.to_string(),
+        "max-length-bytes" => settings.max_bytes?.to_string(),
+        "delivery-rate" => rate.as_ref()?.to_string(),
+        "delivery-burst" => rate.as_ref()?.burst.to_string(),
+        "max-unacked" => max_unacked.as_ref()?.to_string(),
+        "history-length" => settings.history_length?.to_string(),
+        "group-by" => groups.as_ref()?.by.to_string(),
+        "group-mode" => rules?.mode.as_str().to_owned(),
+        "group-concurrency" => rules?.concurrency?.to_string(),
+        "group-rate" => rules?.rate?.to_string(),
+        "group-burst" => rules?.rate?.burst.to_string(),
+        "group-max-length" => rules?.max_length?.to_string(),
+        "group-on-dead-letter" if rules?.mode == GroupMode::Ordered => match settings.safeguards? {
+            it if it.parks_rejected => "park".to_owned(),
+            it if it.at_delivery_limit == AtLimit::Park => return None,
+            _ => "continue".to_owned(),
+        },
+        _ => return None,
+    })
 }
 
 /// Describes each setting that differs, as in `max-unacked: from none to 5`.
 pub(super) fn changes(old: &QueueSettings, new: &QueueSettings) -> Vec<String> {
-    let pairs = values(old).into_iter().zip(values(new));
-    let changed = pairs.filter(|(old, new)| old != new).map(|((key, old), (_, new))| {
-        let [old, new] = [&old, &new].map(|value| value.as_deref().unwrap_or("none"));
-        format!("{key}: from {old} to {new}")
-    });
-    changed.collect()
+    let describe = |key: &str| {
+        let [old, new] = [old, new].map(|it| effective_value(it, key).unwrap_or(NONE.to_owned()));
+        (old != new).then(|| format!("{key}: from {old} to {new}"))
+    };
+    overrides::keys().filter_map(describe).collect()
 }
 
-/// The surprising effects of a change of the group key. `stats` is `None` for an unavailable queue.
+/// The surprising effects of a change. `stats` is `None` for an unavailable queue.
 pub(super) fn warnings(
     old: &QueueSettings,
     new: &QueueSettings,
     stats: Option<&QueueStats>,
 ) -> Vec<String> {
-    let [old, new] = [old, new].map(|it| it.scheduling.groups.as_ref().map(|groups| &groups.by));
-    if old == new {
-        return Vec::new();
-    }
+    let is_in_order = new.safeguards.is_some()
+        && new.scheduling.groups.as_ref().is_some_and(|it| it.rules.concurrency == Some(1));
+    let drops = |it: &QueueSettings| {
+        it.safeguards.is_some_and(|it| it.at_delivery_limit == AtLimit::Discard)
+            && it.dead_letter_exchange.is_none()
+            && it.delivery_limit.is_some()
+    };
     let mut warnings = Vec::new();
-    if old.is_none() {
+    if drops(new) && !drops(old) {
+        warnings.push("Messages that exceed the delivery limit will be dropped.");
+    }
+    let [old, new] = [old, new].map(|it| it.scheduling.groups.as_ref().map(|groups| &groups.by));
+    if old.is_none() && new.is_some() {
         warnings.push("Messages that have a group key are delivered regardless of their priority.");
     }
-    if stats.is_none_or(|stats| stats.messages() > 0) {
+    if old != new && stats.is_none_or(|stats| stats.messages() > 0) {
         warnings.push(match (old, new) {
+            _ if is_in_order => "New messages wait until the existing ones have been finished.",
             (None, _) => "Existing messages have no key, so no group limit applies to them.",
             (_, None) => "Existing messages are delivered oldest first, without group limits.",
             _ => "Existing messages stay in the groups of their old keys.",

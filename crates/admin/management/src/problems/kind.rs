@@ -58,6 +58,8 @@ pub(crate) enum ProblemKind {
     MessageRedeliveredInLoop,
     ConsumersTooSlow,
     ConsumerStuck,
+    ArgumentIgnored,
+    GroupPaused,
     GroupParked,
     GroupBlocked,
     GroupTableFull,
@@ -156,6 +158,8 @@ impl ProblemKind {
             | Self::GroupBlocked
             | Self::GroupTableFull
             | Self::GroupKeyMissing => "problems.html#find-out-why-messages-wait",
+            Self::ArgumentIgnored => "work-queues.html#change-a-running-queue",
+            Self::GroupPaused => "work-queues.html#pause-a-queue-or-a-group",
             Self::GroupParked => "work-queues.html#release-a-parked-group",
             Self::MessageRedeliveredInLoop => "problems.html#stop-a-redelivery-loop",
             Self::DeliveryLimitDiscards
@@ -546,6 +550,21 @@ impl ProblemKind {
                 "Deliveries are paused in",
                 "Resume the queue when its consumers may continue.",
                 "resume_queue --vhost={vhost} {name}",
+            ),
+            Self::ArgumentIgnored => (
+                Warning,
+                Queue,
+                "An argument has no effect in",
+                "Correct the application. Until the queue is declared again, set the value with \
+                 `leveretctl change_queue` or a policy.",
+                "list_queue_settings --vhost={vhost} {name}",
+            ),
+            Self::GroupPaused => (
+                Warning,
+                Queue,
+                "A message group is paused in",
+                "Run `leveretctl resume_queue --group` when its consumers may continue.",
+                "list_groups --vhost={vhost} --paused {name}",
             ),
             Self::GroupParked => (
                 Warning,

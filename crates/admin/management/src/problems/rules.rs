@@ -517,6 +517,14 @@ fn check_queue(
         let object = ProblemExample::queue(queue).with_detail(format!("{missed} missed"));
         findings.add(ProblemKind::StreamMessagesMissed, cause, object);
     }
+    for (argument, advice) in facts.state.ignored_arguments(queue) {
+        let object = ProblemExample::queue(queue).with_detail(format!("{argument}: {advice}"));
+        findings.add(
+            ProblemKind::ArgumentIgnored,
+            "An argument of the queue has no effect.",
+            object,
+        );
+    }
     // A stream retains its messages whether or not they were consumed, and no client holds them.
     if !queue.kind.capabilities().destructive_reads {
         return;

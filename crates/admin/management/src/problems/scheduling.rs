@@ -26,10 +26,14 @@ pub(super) fn check(
         let cause = "A paused queue accepts messages, but delivers none.";
         add(ProblemKind::QueuePaused, cause, format!("{} ready", stats.ready));
     }
+    if !queue.paused_groups.is_empty() && scheduling.groups.is_some() {
+        let cause = "A paused message group accepts messages, but delivers none.";
+        add(ProblemKind::GroupPaused, cause, format!("{} paused", queue.paused_groups.len()));
+    }
     let (Some(grouping), Some(totals)) = (&scheduling.groups, stats.groups) else { return };
     if totals.parked > 0 {
-        let cause = "A message has exceeded the delivery limit. The queue keeps it, and delivers \
-                     nothing of its group.";
+        let cause = "A message has exceeded the delivery limit, or its worker has given up. The queue \
+                     keeps it, and delivers nothing of its group.";
         add(ProblemKind::GroupParked, cause, format!("{} parked", totals.parked));
     }
     if totals.is_table_full {

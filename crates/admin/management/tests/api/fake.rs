@@ -47,6 +47,7 @@ use model::flow::FlowReason;
 use model::groups::ParkedAction;
 use model::id::{NodeId, QueueId, Seq};
 use model::message::Message;
+use model::scheduling::GroupId;
 use model::stream::{OffsetCommand, OffsetReply};
 use parking_lot::Mutex;
 
@@ -802,6 +803,16 @@ impl AdminApi for FakeNode {
         seqs: Vec<Seq>,
     ) -> Answer<'a, Vec<Seq>> {
         Box::pin(async move { Ok(self.resolve_seqs(queue.id, action, seqs)) })
+    }
+
+    fn end_delays<'a>(
+        &'a self,
+        _: &'a Principal,
+        queue: &'a Queue,
+        _: Option<GroupId>,
+        seqs: Vec<Seq>,
+    ) -> Answer<'a, Vec<Seq>> {
+        Box::pin(async move { self.end_delayed(queue.id, &seqs) })
     }
 
     fn stream_offsets(&self, queue: QueueId, command: OffsetCommand) -> Answer<'_, OffsetReply> {

@@ -28,7 +28,7 @@ async fn groups_are_selected_and_described() {
         "id": "ca978112ca1bbdca", "key": "a", "key_encoding": "string", "key_truncated": false,
         "messages_ready": 3, "messages_unacknowledged": 2, "messages_delayed": 1,
         "oldest_id": "1", "oldest_age_ms": 500, "due_at": null, "blocked_since": 1200,
-        "parked_id": null,
+        "parked_id": null, "paused": false,
         "holder": {
             "kind": "move", "consumer_tag": null, "channel": null, "connection_name": null,
             "user": null, "node": null,

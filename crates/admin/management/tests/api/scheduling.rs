@@ -106,7 +106,8 @@ async fn dry_run_of_a_policy_reports_changed_limits_and_warns_about_groups() {
         json!([report["objects"][0]["changes"], report["objects"][0]["warnings"]])
     };
     let changes = [
-        "delivery-rate: from none to 5/s (burst: 1)",
+        "delivery-rate: from none to 5/s",
+        "delivery-burst: from none to 1",
         "group-by: from none to header:a",
         "group-mode: from none to fair",
     ];

@@ -181,6 +181,12 @@ pub struct NewMove {
     pub replay: bool,
     /// Up to 10,000 message IDs, as decimal strings. By default, all ready messages are moved.
     pub ids: Option<Vec<String>>,
+    /// Only the messages with this group key. For dead letters, it is the key in their own queue.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub group: Option<String>,
+    /// Only the messages that were last dead-lettered or set aside for this reason, such as `rejected`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
     /// Maximum number of messages to move, oldest first.
     #[schema(value_type = Option<u64>, minimum = 1)]
     pub limit: Option<NonZeroU64>,

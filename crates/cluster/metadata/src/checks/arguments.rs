@@ -13,7 +13,7 @@ const MAX_DURATION_MS: i64 = 10 * 365 * 24 * 3600 * 1000;
 
 /// The arguments compared on redeclaration, in RabbitMQ's order. Other arguments, except those
 /// of [`crate::scheduling`], are stored and listed but not compared.
-pub(super) const EQUIVALENCE_KEYS: &[&str] = &[
+pub(crate) const EQUIVALENCE_KEYS: &[&str] = &[
     "x-expires",
     "x-message-ttl",
     "x-dead-letter-exchange",
@@ -179,8 +179,10 @@ pub(super) fn check(object: &str, table: &FieldTable) -> Result {
     }
     for (key, _) in table {
         if !is_allowed(kind, key.as_str()) {
+            let is_for_consumers = key.as_str() == "x-single-active-consumer";
+            let advice = if is_for_consumers { "; pass it to basic.consume instead" } else { "" };
             return Err(Refusal::precondition(format!(
-                "invalid arg '{key}' for {object} of queue type rabbit_{kind}_queue"
+                "invalid arg '{key}' for {object} of queue type rabbit_{kind}_queue{advice}"
             )));
         }
     }

@@ -13,7 +13,7 @@ use crate::pattern::Matcher;
 use crate::refusal::{Refusal, Result};
 use crate::scheduling::{self, Key};
 use crate::state::CompiledPolicy;
-use crate::{copies, deduplication, interval, placement};
+use crate::{copies, deduplication, interval, placement, spelling};
 
 /// The values accepted for a policy key.
 #[derive(Clone, Copy)]
@@ -204,35 +204,45 @@ fn check_definition(definition: &Map<String, Value>, operator: bool) -> Result<(
     }
     let mut unknown = Vec::new();
     for (key, value) in definition {
-        if let Some(found) = Key::find(key).filter(|found| !(operator && found.is_for_groups())) {
-            if found.values.contains(value) {
-                continue;
-            }
-            let value = format_erlang_term(value);
-            return Err(format!("{value} is not a valid {key}. Must be {}", found.values));
-        }
-        let found =
-            SETTINGS.iter().find(|setting| setting.key == key && (setting.operator || !operator));
-        match found {
-            None => unknown.push(format!("{{<<\"{key}\">>,{}}}", format_erlang_term(value))),
-            Some(setting) if !satisfies(setting.constraint, value) => {
-                let hint = match setting.constraint {
-                    Positive => ". Must be a positive integer".to_owned(),
-                    UpTo(max) => format!(". Must be an integer from 1 to {max}"),
-                    _ => String::new(),
-                };
-                let value = format_erlang_term(value);
-                return Err(format!("{value} is not a valid {}{hint}", setting.description));
-            }
-            Some(_) => {}
+        if !check_value(key, value, operator)? {
+            unknown.push((key, format!("{{<<\"{key}\">>,{}}}", format_erlang_term(value))));
         }
     }
-    if unknown.is_empty() {
+    let Some((first, _)) = unknown.first() else {
         check_retry(definition)?;
         copies::check_policy(definition)?;
         return scheduling::check_policy(definition);
+    };
+    let known = SETTINGS.iter().map(|it| it.key).chain(scheduling::KEYS.iter().map(Key::name));
+    let meant = spelling::meant(first, known).filter(|meant| meant != first);
+    let advice = meant.map_or_default(|meant| format!("; did you mean {meant}?"));
+    let terms: Vec<&str> = unknown.iter().map(|(_, term)| term.as_str()).collect();
+    Err(format!("[{}] are not recognised policy settings{advice}", terms.join(",")))
+}
+
+/// Validates the value of one key. Returns `false` if this kind of policy has no such key.
+pub(crate) fn check_value(key: &str, value: &Value, operator: bool) -> Result<bool, String> {
+    let invalid =
+        |what: String| Err(format!("{} is not a valid {what}", format_erlang_term(value)));
+    if let Some(Key { values, .. }) = Key::find(key).filter(|it| !(operator && it.is_for_groups()))
+    {
+        return if values.contains(value) {
+            Ok(true)
+        } else {
+            invalid(format!("{key}. Must be {values}"))
+        };
     }
-    Err(format!("[{}] are not recognised policy settings", unknown.join(",")))
+    match SETTINGS.iter().find(|setting| setting.key == key && (setting.operator || !operator)) {
+        Some(setting) if !satisfies(setting.constraint, value) => {
+            let hint = match setting.constraint {
+                Positive => ". Must be a positive integer".to_owned(),
+                UpTo(max) => format!(". Must be an integer from 1 to {max}"),
+                _ => String::new(),
+            };
+            invalid(format!("{}{hint}", setting.description))
+        }
+        found => Ok(found.is_some()),
+    }
 }
 
 /// Checks the dependencies between the `delayed-retry-*` keys.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use amq_protocol_types::{AMQPValue, FieldTable};
 use model::id::ConnectionId;
+use model::version::V2;
 
 use crate::access::{Access, Right};
 use crate::checks::equivalence::{check_argument, check_property};
@@ -11,11 +12,12 @@ use crate::checks::{
     arguments as queue_arguments, check_not_reserved, invalid_property, string_argument,
 };
 use crate::command::DeclareQueue;
+use crate::limits::Limits;
 use crate::objects::limit::VhostLimit;
 use crate::objects::queue::{Queue, QueueKind};
 use crate::refusal::{Refusal, Result};
 use crate::state::State;
-use crate::{arguments, deduplication, quoted, scheduling};
+use crate::{arguments, deduplication, quoted, scheduling, spelling};
 
 impl State {
     /// Validates `queue.declare`. Returns the existing queue if it is equivalent, or `None` if
@@ -108,18 +110,18 @@ impl State {
         Ok(Arc::clone(store))
     }
 
-    /// Looks up the queue to pause or resume.
+    /// Looks up a queue whose deliveries an operator pauses, resumes or configures.
     ///
     /// # Errors
     /// 403 for an internal queue, 404 if the queue does not exist, 405 if it is exclusive, 406 for a
     /// stream.
-    pub fn check_pause_queue(&self, vhost: &str, name: &str) -> Result<Arc<Queue>> {
+    pub fn check_controlled_queue(&self, vhost: &str, name: &str) -> Result<Arc<Queue>> {
         let queue = self.check_use_queue(vhost, name, None, None)?;
         if queue.kind.capabilities().destructive_reads {
             return Ok(queue);
         }
         Err(Refusal::precondition(format!(
-            "{} is a stream; only classic and quorum queues can be paused",
+            "{} is a stream; only classic and quorum queues can be paused or changed",
             quoted::queue(vhost, name)
         )))
     }
@@ -200,12 +202,33 @@ impl State {
 
     /// Validates the [scheduling] arguments of a new queue. [`State::apply`] must not do this,
     /// because the logs of version 0.3.0 have declared queues with any values for them.
-    pub(crate) fn check_scheduling_arguments(&self, declare: &DeclareQueue) -> Result {
-        if self.queue(&declare.vhost, &declare.name).is_some() {
+    pub(crate) fn check_scheduling_arguments(
+        &self,
+        declare: &DeclareQueue,
+        limits: Limits,
+    ) -> Result {
+        let DeclareQueue { vhost, name, arguments, .. } = declare;
+        if self.queue(vhost, name).is_some() {
             return Ok(());
         }
-        let object = quoted::queue(&declare.vhost, &declare.name);
-        scheduling::check(&object, &declare.arguments, self.resolve_queue_kind(declare))
+        let (object, kind) = (quoted::queue(vhost, name), self.resolve_queue_kind(declare));
+        let valid = scheduling::check(&object, arguments, kind)?;
+        if scheduling::needs_version_2(&valid) {
+            self.require_version(V2, scheduling::V2_SETTINGS)?;
+        }
+        // An import or a restore must reproduce the queue, so there `doctor` reports these.
+        let policies = self.vhosts.get(vhost).map_or_default(|it| it.match_queue(kind, name));
+        let keys = policies.iter().take(2).flatten().flat_map(|it| it.policy.definition.clone());
+        let mut ignored = spelling::ignored_arguments(arguments, kind, &keys.collect());
+        if valid.contains_key(scheduling::HISTORY_LENGTH) && !self.may_start_in_group(declare) {
+            ignored.push((spelling::HISTORY_LENGTH.into(), spelling::NO_HISTORY.into()));
+        }
+        match ignored.first().filter(|_| matches!(limits, Limits::Client)) {
+            Some((key, advice)) => {
+                Err(Refusal::precondition(format!("invalid arg '{key}' for {object}: {advice}")))
+            }
+            None => Ok(()),
+        }
     }
 
     /// Returns the type of a new queue, taking the vhost's default into account.
@@ -307,12 +330,13 @@ fn check_equivalent(existing: &Queue, declare: &DeclareQueue) -> Result {
         {
             continue;
         }
-        if !queue_arguments::is_allowed(existing.kind, key) {
+        if !queue_arguments::is_allowed(existing.kind, key) || existing.override_of(key).is_some() {
             continue;
         }
         check_argument(key, &object, current, received)?;
     }
-    for key in scheduling::KEYS {
+    // The application may declare the value that an operator has replaced, or the new one.
+    for key in scheduling::KEYS.iter().filter(|key| existing.override_of(key.argument).is_none()) {
         let check = |current: &FieldTable| {
             check_argument(key.argument, &object, current, &declare.arguments)
         };

@@ -1,5 +1,7 @@
 //! The metadata record of a queue.
 
+use std::collections::BTreeSet;
+
 use amq_protocol_types::FieldTable;
 use model::id::{ConnectionId, KeyspaceId, NodeId, QueueId};
 use serde::{Deserialize, Serialize};
@@ -48,6 +50,12 @@ pub struct Queue {
     /// The queue delivers nothing until it is resumed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_paused: bool,
+    /// The keys of the message groups that deliver nothing until they are resumed.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub paused_groups: BTreeSet<String>,
+    /// The [settings that an operator has changed](crate::overrides), by policy key.
+    #[serde(default, skip_serializing_if = "serde_json::Map::is_empty")]
+    pub overrides: serde_json::Map<String, serde_json::Value>,
 }
 
 impl Queue {

@@ -1,6 +1,6 @@
 use amq_protocol_types::FieldTable;
 use model::scheduling::{GroupBy, GroupMode, GroupRules, Rate, Scheduling};
-use model::settings::{DelayedRetry, RetryType};
+use model::settings::{DelayedRetry, Multiplier, RetryType};
 use model::time::Millis;
 use model::version::{INITIAL, V2};
 use serde_json::{Value, json};
@@ -78,7 +78,7 @@ fn a_multiplier_brings_defaults_and_applies_policies_to_classic_queues() {
     let mut keys =
         json!({"delayed-retry-multiplier": 2, "delayed-retry-min": 5, "delayed-retry-max": 50});
     let linear = DelayedRetry::linear(RetryType::Failed, Millis(5), Millis(50));
-    let retry = DelayedRetry { multiplier: Some(2), jitter_percent: 20, ..linear };
+    let retry = DelayedRetry { multiplier: Multiplier::new(2.0), jitter_percent: 20, ..linear };
     for (arguments, regular) in [(&keys, NONE), (NONE, &keys)] {
         let merged = settings("classic", arguments, regular, NONE);
         assert_eq!((merged.scheduling.retry, merged.delivery_limit), (Some(retry), Some(20)));
@@ -198,7 +198,7 @@ fn an_ordered_queue_backs_off_by_default_from_cluster_version_2() {
         }
         let queue = state.apply(declare("quorum", &arguments)).unwrap().queue.unwrap();
         let retry = state.effective_queue(&queue).scheduling.retry;
-        retry.map(|it| (it.min.0, it.max.0, it.multiplier))
+        retry.map(|it| (it.min.0, it.max.0, it.multiplier.and_then(Multiplier::whole)))
     };
     assert_eq!(retry(INITIAL, json!({})), None);
     assert_eq!(retry(V2, json!({})), Some((1_000, 60_000, Some(2))));
@@ -207,4 +207,55 @@ fn an_ordered_queue_backs_off_by_default_from_cluster_version_2() {
     assert_eq!(retry(V2, linear), Some((5, 5, None)));
     assert_eq!(retry(V2, json!({"delayed-retry-type": "disabled"})), None);
     assert_eq!(retry(V2, json!({"group-mode": "fair"})), None);
+}
+
+fn change(changes: &Value) -> Command {
+    let changes = changes.as_object().unwrap().clone();
+    Command::ChangeQueue { vhost: "/".into(), name: "q".into(), changes }
+}
+
+#[test]
+fn an_override_replaces_the_argument_and_the_policy_but_not_the_operator_policy() {
+    let mut state = state();
+    state.apply(Command::RaiseVersion(V2)).unwrap();
+    let regular = json!({"delivery-rate": "2/s", "max-length": 2, "delivery-limit": 2});
+    state.apply(Command::PutPolicy(policy("p", "", 0, regular))).unwrap();
+    state.apply(Command::PutOperatorPolicy(policy("o", "", 0, json!({"max-length": 7})))).unwrap();
+    let arguments = json!({"delivery-rate": "1/s", "max-length": 1, "max-unacked": 1});
+    state.apply(declare("quorum", &arguments)).unwrap();
+    let mut apply = |changes: Value| {
+        state.apply(change(&changes)).unwrap();
+        state.apply(declare("quorum", &arguments)).unwrap();
+        let it = state.effective_queue(state.queue("/", "q").unwrap());
+        (it.scheduling.rate, it.max_length, it.scheduling.max_unacked, it.delivery_limit)
+    };
+    let raised = json!({"delivery-rate": "9/s", "max-length": 5, "max-unacked": 9});
+    assert_eq!(apply(raised), (rate("9/s", 1), Some(5), Some(9), Some(2)));
+    let off = json!({"delivery-rate": "none", "max-length": "none", "delivery-limit": "none"});
+    assert_eq!(apply(off), (None, Some(7), Some(9), None));
+    let undone = json!({"delivery-rate": null, "max-length": null, "delivery-limit": null});
+    assert_eq!(apply(undone), (rate("1/s", 1), Some(1), Some(9), Some(2)));
+}
+
+#[test]
+fn an_invalid_override_changes_nothing() {
+    let mut state = state();
+    state.apply(declare("classic", NONE)).unwrap();
+    assert!(state.check_features(&change(&json!({}))).is_err(), "before the upgrade is finalised");
+    for (key, value) in [("group-by", "routing-key"), ("max-length", "many"), ("overflow", "x")] {
+        let refusal =
+            state.apply(change(&json!({"delivery-rate": "1/s", key: value}))).unwrap_err();
+        assert!(refusal.text.contains(key), "{refusal:?}");
+        assert!(state.queue("/", "q").unwrap().overrides.is_empty());
+    }
+}
+
+#[test]
+fn a_stored_value_of_version_2_applies_only_once_the_upgrade_is_finalised() {
+    let mut state = state();
+    let queue =
+        state.apply(declare("quorum", &json!({"delivery-rate": "9/d"}))).unwrap().queue.unwrap();
+    assert_eq!(state.effective_queue(&queue).scheduling.rate, None);
+    state.apply(Command::RaiseVersion(V2)).unwrap();
+    assert_eq!(state.effective_queue(&queue).scheduling.rate, rate("9/d", 1));
 }

@@ -1,17 +1,21 @@
 //! Declaring and deleting queues.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use model::id::{ConnectionId, NodeId, QueueId};
 use model::version::V2;
+use serde_json::{Map, Value};
 
 use crate::checks::arguments as queue_arguments;
 use crate::command::DeclareQueue;
+use crate::limits::MAX_NAME_BYTES;
 use crate::objects::Name;
 use crate::objects::binding::Destination;
 use crate::objects::member::Member;
 use crate::objects::queue::{Location, Queue, QueueKind};
 use crate::outcome::Outcome;
+use crate::overrides::{self, MAX_PAUSED_GROUPS};
 use crate::quoted;
 use crate::refusal::{Refusal, Result};
 use crate::state::State;
@@ -71,6 +75,8 @@ impl State {
             members,
             delayed_exchange,
             is_paused: false,
+            paused_groups: BTreeSet::new(),
+            overrides: Map::new(),
             conversion: None,
         });
         out.created = true;
@@ -121,12 +127,66 @@ impl State {
         is_paused: bool,
         out: &mut Outcome,
     ) -> Result {
-        let old = self.check_pause_queue(vhost, name)?;
-        if old.is_paused != is_paused {
-            let queue = Arc::new(Queue { is_paused, ..Queue::clone(&old) });
+        self.edit_queue(vhost, name, out, |queue| {
+            queue.is_paused = is_paused;
+            Ok(())
+        })
+    }
+
+    pub(super) fn set_group_paused(
+        &mut self,
+        vhost: &str,
+        name: &str,
+        group: String,
+        is_paused: bool,
+        out: &mut Outcome,
+    ) -> Result {
+        self.edit_queue(vhost, name, out, |queue| {
+            if !is_paused {
+                queue.paused_groups.remove(&group);
+                return Ok(());
+            }
+            let is_valid = (1..=MAX_NAME_BYTES).contains(&group.len());
+            queue.paused_groups.insert(group);
+            if is_valid && queue.paused_groups.len() <= MAX_PAUSED_GROUPS {
+                return Ok(());
+            }
+            Err(Refusal::invalid(format!(
+                "cannot pause this group of queue '{name}' in vhost '{vhost}': a queue can have \
+                 {MAX_PAUSED_GROUPS} paused groups, whose keys have 1 to {MAX_NAME_BYTES} bytes"
+            )))
+        })
+    }
+
+    pub(super) fn change_queue(
+        &mut self,
+        vhost: &str,
+        name: &str,
+        changes: Map<String, Value>,
+        out: &mut Outcome,
+    ) -> Result {
+        self.edit_queue(vhost, name, out, |queue| {
+            changes.iter().try_for_each(|(key, value)| overrides::check(queue.kind, key, value))?;
+            queue.overrides.extend(changes);
+            queue.overrides.retain(|_, value| !value.is_null());
+            Ok(())
+        })
+    }
+
+    fn edit_queue(
+        &mut self,
+        vhost: &str,
+        name: &str,
+        out: &mut Outcome,
+        edit: impl FnOnce(&mut Queue) -> Result,
+    ) -> Result {
+        let old = self.check_controlled_queue(vhost, name)?;
+        let mut queue = Queue::clone(&old);
+        edit(&mut queue)?;
+        if queue != *old {
             out.put_record(Record::Queue(&queue));
             out.queues_changed.push(queue.id);
-            self.replace_queue(queue);
+            self.replace_queue(Arc::new(queue));
         }
         Ok(())
     }

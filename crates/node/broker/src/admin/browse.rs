@@ -28,7 +28,7 @@ use queue_shard::rpc::command::{Admission, QueueCommand};
 use queue_shard::rpc::response::Reply;
 use queue_shard::spec::journal_owner;
 use queue_shard::unacknowledged::UnacknowledgedRequest;
-use queue_shard::{cc_bcc, dead_letter};
+use queue_shard::{cc_bcc, dead_letter, delivery};
 use runtime::memory::Reservation;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -195,11 +195,11 @@ pub(super) async fn call_local<T>(
 
 /// Copies the message, so that the page does not keep whole journal records in memory.
 pub(super) fn to_browsed(
-    BrowseEntry { seq, meta, stage, is_durable, arrived_at, message }: BrowseEntry,
+    BrowseEntry { seq, meta, stage, is_durable, arrived_at, error, message }: BrowseEntry,
     now: Timestamp,
     max_body_bytes: Option<usize>,
 ) -> Option<BrowsedMessage> {
-    let message = message?;
+    let message = delivery::with_error(message?, error.as_deref());
     Some(BrowsedMessage {
         seq,
         state: match (meta.dead_letter_reason, stage) {

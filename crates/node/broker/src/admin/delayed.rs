@@ -8,6 +8,7 @@ use metadata::refusal::Refusal;
 use model::cursor::{Cursor, DelayedPosition};
 use model::id::{QueueId, Seq};
 use model::message::Message;
+use queue_shard::browse::BrowseEntry;
 use queue_shard::rpc::command::QueueCommand;
 use queue_shard::rpc::response::Reply;
 
@@ -39,17 +40,14 @@ pub(super) async fn list_local(node: &Node, query: DelayedQuery) -> Option<Delay
             }
             after = DelayedPosition { due_ms: entry.meta.expires_at?.0, id: entry.seq.0 };
             // A message that could not be read is listed too, so that it can be cancelled.
-            messages.push(describe(after, entry.meta.bytes, entry.message.as_ref()));
+            messages.push(describe(after, &entry));
         }
     }
     Some(DelayedPage { messages, next: Some(after) })
 }
 
-fn describe(
-    position: DelayedPosition,
-    body_bytes: u32,
-    message: Option<&Message>,
-) -> DelayedMessage {
+fn describe(position: DelayedPosition, entry: &BrowseEntry) -> DelayedMessage {
+    let message = entry.message.as_ref();
     let properties = message.map_or_default(Message::properties);
     let text = |bytes: &[u8]| String::from_utf8_lossy(&bytes[..bytes.len().min(255)]).into_owned();
     DelayedMessage {
@@ -60,7 +58,8 @@ fn describe(
             Some(DelayRequest::Schedule { id, .. }) => id.as_deref().map(text),
             _ => None,
         },
-        body_bytes,
+        body_bytes: entry.meta.bytes,
+        is_overdue: entry.meta.dead_letter_reason.is_some(),
     }
 }
 

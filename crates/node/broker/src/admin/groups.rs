@@ -1,9 +1,11 @@
-//! Reads the message groups of a quorum queue from its leader.
+//! Reads the message groups and the history of a queue from its leader.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::browse::{BrowseError, BrowseQuery, Page, truncated_len};
+use admin_api::history::{self, Settled};
+use admin_api::selector::MessageSelector;
 use message::group::{group_id, group_key};
 use metadata::objects::queue::Queue;
 use metadata::refusal::Refusal;
@@ -54,6 +56,20 @@ pub(super) async fn members_local(
 ) -> Result<Option<MemberPage>, Refusal> {
     let queue = find_current(node, queue).await?;
     ask(node, &queue, |reply_tx| GroupsRequest::Members { id, first, reply_tx }).await
+}
+
+/// Serves [`admin_api::request::SearchHistory`].
+pub(super) async fn search_history(
+    node: &Node,
+    queue: QueueId,
+    selector: MessageSelector,
+) -> Result<Vec<Settled>, Refusal> {
+    let queue = find_current(node, queue).await?;
+    let _memory = browse::reserve(node, &queue, 0).await.ok_or_else(|| not_serving(node))?;
+    let (history, length) =
+        ask(node, &queue, |reply_tx| GroupsRequest::History { reply_tx }).await?;
+    let search = move || history::search(&history, length, &selector);
+    runtime::task::spawn_blocking(search).await.map_err(|_| not_serving(node))
 }
 
 /// Looks up the queue behind a read barrier, so that no confirmed message is missed.

@@ -88,7 +88,7 @@ pub(super) async fn status(
     })
 }
 
-/// Serves [`admin_api::AdminApi::delete_messages`] and [`admin_api::AdminApi::resolve_parked`].
+/// Serves [`admin_api::AdminApi::delete_messages`] and the other operations on listed messages.
 pub(super) async fn change(
     node: &Node,
     user: &Principal,
@@ -106,8 +106,8 @@ pub(super) async fn change(
     node.cluster.admit_client().await?;
     let state = node.router.state();
     let access = user.access(&state, vhost).await?;
-    // In the store, the caller has checked the source of each message.
-    if !queue.is_set_aside_store() {
+    // The caller has checked the source of each message in the store, and the exchange of a delay queue.
+    if !queue.is_set_aside_store() && queue.delayed_exchange.is_none() {
         user.authorize(&access, |access| access.check_queue(&state, Right::Read, name)).await?;
     }
     let connection = node.gateway.connections.internal().id;

@@ -187,7 +187,8 @@ fn consumer_report(queue: &QueueView, index: usize) -> ConsumerReport {
         arguments: (*consumer.arguments).clone(),
         user: consumer.user.to_string(),
         timeout_ms: consumer.timeout,
-        is_active: queue.active_consumer == Some(consumer.id),
+        is_active: queue.active_consumer == Some(consumer.id)
+            || (queue.stream.is_some() && !queue.standbys.contains(&consumer.id)),
         timed_out: queue.timed_out.contains(&consumer.id),
     }
 }

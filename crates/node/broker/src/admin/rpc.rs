@@ -287,6 +287,9 @@ fn handle_request(node: &Node, request: AdminRequest) -> BoxFuture<'_, Bytes> {
             AdminRequest::GroupMembers(it) => {
                 it.reply(groups::members_local(node, it.queue, it.id, it.first).await)
             }
+            AdminRequest::SearchHistory(it) => {
+                it.reply(groups::search_history(node, it.queue, it.selector.clone()).await)
+            }
             AdminRequest::Delayed(it) => it.reply(Ok(delayed::list_local(node, it.query).await)),
             AdminRequest::Moves(it) => it.reply(Ok(node.mover.list())),
             AdminRequest::Move(it) => {

@@ -115,7 +115,25 @@ impl Session {
                 (delivery_tag, false, if requeue { Outcome::Retry } else { Outcome::Discard })
             }
         };
+        self.settle(number, tag, multiple, outcome)
+    }
+
+    #[inline]
+    pub(super) fn settle(
+        &mut self,
+        number: ChannelId,
+        mut tag: u64,
+        multiple: bool,
+        outcome: Outcome,
+    ) -> Result<(), Error> {
         let Some(channel) = self.channels.get_mut(number) else { return Ok(()) };
+        // A rollback can have undone the command.
+        if channel.reported.remove(&tag) && !channel.unsettled.contains(tag) {
+            let Some(earlier) = channel.unsettled.last_before(tag).filter(|_| multiple) else {
+                return Ok(());
+            };
+            tag = earlier;
+        }
         let unsettled_before = channel.unsettled.len();
         let unknown_tag = |_| Error::precondition(format!("unknown delivery tag {tag}"));
         if let Some(transaction) = &mut channel.transaction {

@@ -9,7 +9,7 @@ use model::message::Message;
 use model::refusal::code;
 
 use super::malformed::malformed_method;
-use super::{FrameResult, Session, unknown_frame};
+use super::{FrameResult, Session, jobs, unknown_frame};
 use crate::channel::{ChannelSlot, ContentState};
 
 impl Session {
@@ -175,6 +175,10 @@ impl Session {
         channel.counts.published += 1;
         let confirm = channel.confirms.as_mut().map(|confirms| confirms.allocate_number());
         self.max_confirm_number = self.max_confirm_number.max(confirm.unwrap_or(0));
+        if message.route().starts_with(jobs::EXCHANGE) {
+            self.on_job_command(number, confirm, &message);
+            return Ok(None);
+        }
         let publish = Publish { channel: number, confirm, mandatory, message, options: None };
         let Some(transaction) = &mut channel.transaction else { return Ok(Some(publish)) };
         transaction.publish(&publish);
@@ -189,18 +193,33 @@ impl Session {
     }
 
     /// Whether the first frame of `input` is part of a publish, or commits a transaction that has
-    /// publishes.
+    /// publishes. A job command does not count, because workers must go on draining their queues.
     pub(super) fn is_publish_frame(&mut self, input: &[u8]) -> bool {
         const METHOD: u8 = FrameKind::Method as u8;
+        const HEADER: u8 = FrameKind::Header as u8;
+        const BODY: u8 = FrameKind::Body as u8;
         match *input {
-            [METHOD, _, _, _, _, _, _, 0, 60, 0, 40, ..] => true,
+            [METHOD, _, _, _, _, _, _, 0, 60, 0, 40, ref rest @ ..] => {
+                rest.iter().skip(2).zip(jobs::EXCHANGE).any(|(byte, expected)| byte != expected)
+            }
             [METHOD, high, low, _, _, _, _, 0, 90, 0, 20, ..] => self
                 .channels
                 .get_mut(u16::from_be_bytes([high, low]))
                 .and_then(|channel| channel.transaction.as_ref())
                 .is_some_and(|transaction| transaction.publish_count() > 0),
-            [kind, ..] => kind == FrameKind::Header as u8 || kind == FrameKind::Body as u8,
-            [] => false,
+            [HEADER | BODY, high, low, ..] => {
+                match self.channels.get_mut(u16::from_be_bytes([high, low])).map(|it| &it.content) {
+                    Some(ContentState::Header { method }) => {
+                        !publish::parse(method).is_ok_and(|it| it.route.starts_with(jobs::EXCHANGE))
+                    }
+                    Some(ContentState::Body { assembly, .. }) => {
+                        !assembly.route().starts_with(jobs::EXCHANGE)
+                            || assembly.final_len() > jobs::MAX_UNBLOCKED_BYTES
+                    }
+                    Some(ContentState::Idle) | None => true,
+                }
+            }
+            _ => false,
         }
     }
 }

@@ -127,7 +127,7 @@ impl Session {
     }
 
     #[inline]
-    fn on_confirmed(&mut self, number: ChannelId, confirm: u64, accepted: bool) {
+    pub(super) fn on_confirmed(&mut self, number: ChannelId, confirm: u64, accepted: bool) {
         let Some(channel) = self.channels.get_mut(number) else { return };
         let Some(confirms) = &mut channel.confirms else { return };
         confirms.resolve(confirm, accepted);

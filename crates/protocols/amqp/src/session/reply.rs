@@ -8,6 +8,7 @@ use client_api::request::{
 use model::id::ConsumerId;
 use model::refusal::code;
 
+use super::jobs::JobCommand;
 use super::{Phase, Session};
 use crate::consumers::Consumer;
 use crate::frames::Frames as _;
@@ -41,6 +42,7 @@ pub(super) enum ClientResponse {
     Consume(PendingConsumer),
     Cancel { consumer: ConsumerId, tag: String, no_wait: bool },
     Get { no_ack: bool },
+    Job(JobCommand),
 }
 
 #[derive(Debug)]
@@ -102,6 +104,9 @@ impl Session {
                 self.core.outbox.write_method(number, &AMQPClass::Channel(ok));
             }
             (PendingRequest::OrphanCancel, _) => {}
+            (PendingRequest::Channel { channel, response: ClientResponse::Job(it), .. }, _) => {
+                self.finish_job_command(channel, &it);
+            }
             (PendingRequest::Channel { channel, ids, response }, reply) => {
                 if let Err(reply) = self.on_channel_reply(channel, response, reply) {
                     self.on_mismatched_reply(channel, ids, &reply);
@@ -127,6 +132,9 @@ impl Session {
             PendingRequest::Closing => self.send_close_ok(),
             &PendingRequest::ChannelOpen { channel } => {
                 self.fail(MethodFailure { channel, ids: (20, 10), error });
+            }
+            &PendingRequest::Channel { channel, response: ClientResponse::Job(_), .. } => {
+                self.refuse_job_command(channel, error);
             }
             &PendingRequest::Channel { channel, ids, .. } => {
                 self.fail(MethodFailure { channel, ids, error });

@@ -91,6 +91,7 @@ fn all_capabilities_are_advertised() {
             "consumer_priorities",
             "direct_reply_to",
             "exchange_exchange_bindings",
+            "job_commands",
             "message_groups",
             "per_consumer_qos",
             "publisher_confirms"

@@ -25,7 +25,7 @@ impl Groups {
             groups: self.table.len() as u64,
             eligible: self.eligible.len() as u64,
             without_key: ready - self.len(),
-            is_table_full: self.at_cursor().is_some() && !self.can_admit(),
+            is_table_full: self.at_cursor().is_some_and(|Keyed(_, id)| !self.has_room_for(id)),
             blocked_since: active.filter_map(|(_, it)| self.blocked_since(it)).min(),
             parked: self.parked.len() as u64,
         }
@@ -43,7 +43,7 @@ impl Groups {
         delayed: &DelayedMessages,
     ) -> Vec<GroupState> {
         let rank = |(id, group): (&GroupId, &Group)| {
-            let size = group.ready.len() as u64 + group.unsettled + group.delayed;
+            let size = group.ready.len() as u64 + group.unsettled + group.waiting();
             let since = match selection {
                 GroupSelection::Largest => None,
                 GroupSelection::Blocked => Some(self.blocked_since(group)?),
@@ -83,12 +83,13 @@ impl Groups {
             id,
             ready: group.ready.len() as u64,
             unsettled: group.unsettled,
-            delayed: group.delayed,
+            delayed: group.waiting(),
             oldest: group.ready.front().copied().unwrap_or(Seq(u64::MAX)),
             oldest_unsettled: None,
             due_at: if let Status::Timed(time) = group.status { Some(time) } else { None },
             blocked_since: self.blocked_since(group),
             parked: self.parked.get(&id).copied(),
+            is_paused: self.protection.as_ref().is_some_and(|it| it.paused.contains(&id)),
         }
     }
 

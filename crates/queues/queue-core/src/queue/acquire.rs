@@ -33,8 +33,9 @@ impl Queue {
     }
 
     pub(super) fn remove_acquired(&mut self, now: Timestamp, seq: Seq, effects: &mut Vec<Effect>) {
-        if self.take_acquired(now, seq).is_some() {
+        if let Some(message) = self.take_acquired(now, seq) {
             self.ready.on_finished(seq);
+            self.close_notes(&message, Exit::Moved, false);
             self.balance.add_left(Exit::Moved, 1);
             release(effects, seq);
         }
@@ -49,6 +50,7 @@ impl Queue {
         let removed = self.ready.remove(seq, Removal::Discard).or_else(|| self.delayed.remove(seq));
         let Some(message) = removed else { return Reply::Count(0) };
         self.ready.on_finished(seq);
+        self.close_notes(&message, Exit::Deleted, false);
         self.on_removed(Exit::Deleted, 1, [(seq, message.size())]);
         self.evicted += 1;
         release(effects, seq);

@@ -38,6 +38,11 @@ pub(super) enum Verdict {
     /// Its consumer was lost with only this message.
     LostAlone,
     LostWithOthers,
+    /// Its worker has said what happened, and perhaps when to try again.
+    Reported {
+        is_failure: bool,
+        delay: Option<Millis>,
+    },
 }
 
 impl Verdict {
@@ -51,6 +56,7 @@ impl Verdict {
         let raised = message.suspicion.saturating_add(1);
         let is_early = message.delivery_count.saturating_add(1) < max_shared;
         message.suspicion = match self {
+            Self::Reported { .. } => 0,
             Self::Excused => after_stop(message.suspicion),
             Self::LostAlone if !is_early => {
                 raised.clamp(SUSPECT, PRIME_SUSPECT).max(message.suspicion)
@@ -60,6 +66,7 @@ impl Verdict {
         };
         match self {
             Self::Returned | Self::Excused => false,
+            Self::Reported { is_failure, .. } => is_failure,
             Self::Failed | Self::FailedUnlessStopping | Self::LostAlone => true,
             Self::LostWithOthers => message.delivery_count < max_shared,
         }

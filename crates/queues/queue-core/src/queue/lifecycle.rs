@@ -41,6 +41,7 @@ impl Queue {
     pub(super) fn purge(&mut self, effects: &mut Vec<Effect>) -> Reply {
         let count = self.ready.len() + self.delayed.len();
         self.on_cleared(Exit::Purged, count, &[Stage::Ready, Stage::Delayed]);
+        self.close_purged_notes();
         self.evicted += count;
         if !self.dead_letters.is_empty() {
             effects.push(Effect::DeadLettersPurged);
@@ -119,7 +120,11 @@ impl Queue {
         let previous = std::mem::replace(&mut self.settings, settings);
         let scheduling = &self.settings.scheduling;
         self.limits.rate.on_rate_changed(now, scheduling.rate);
-        self.ready.configure_groups(now, scheduling.groups.as_ref().map(|it| it.rules));
+        self.ready.configure_groups(now, &self.settings);
+        self.separate_backlog(&previous);
+        if let Some(notes) = &mut self.notes {
+            notes.set_history_length(self.settings.history_length);
+        }
         // Neither idle time before the change nor unverified downtime counts towards `x-expires`.
         let idle_rules =
             |it: &Settings| (it.expires, it.safeguards.and_then(|it| it.unverified_downtime));

@@ -4,9 +4,11 @@
 use model::id::Seq;
 use model::scheduling::GroupId;
 use model::settings::AtLimit;
+use model::time::Timestamp;
 
 use super::Queue;
 use crate::command::Reply;
+use crate::effect::{DeadLetterReason, Effect};
 use crate::groups::Removal;
 use crate::message::{Message, NEVER};
 
@@ -24,7 +26,8 @@ impl Queue {
     /// Parks a message that has been taken from its group. Returns `false` if the queue does not
     /// park, or the message has no key.
     pub(super) fn park(&mut self, message: Message) -> bool {
-        let is_parked = self.is_parking() && self.ready.park(message.seq);
+        let is_parked =
+            self.is_parking() && self.ready.groups_mut().is_some_and(|it| it.park(&message));
         if is_parked {
             self.delayed.push(message, NEVER);
         }
@@ -46,6 +49,24 @@ impl Queue {
             self.ready.remove(message.seq, Removal::Move);
             self.park(message);
         }
+    }
+
+    pub(super) fn skip_parked(
+        &mut self,
+        now: Timestamp,
+        seq: Seq,
+        effects: &mut Vec<Effect>,
+    ) -> Reply {
+        if !self.is_parked(seq) {
+            return Reply::Count(0);
+        }
+        let letter = self.settings.dead_letter.then(|| self.delayed.remove(seq)).flatten();
+        let Some(message) = letter else { return self.delete_message(now, seq, effects) };
+        let is_at_limit = self.settings.is_over_delivery_limit(message.delivery_count);
+        let reason =
+            if is_at_limit { DeadLetterReason::DeliveryLimit } else { DeadLetterReason::Rejected };
+        self.discard(message, reason, effects);
+        Reply::Count(1)
     }
 
     pub(super) fn retry_parked(&mut self, seq: Seq) -> Reply {

@@ -11,9 +11,11 @@ use serde::{Deserialize, Serialize};
 
 use super::Queue;
 use crate::effect::{DeadLetterReason, Effect};
+pub use crate::groups::protection::MAX_DELAYED_PER_GROUP;
 use crate::groups::{Groups, Next, Removal};
 use crate::message::{Message, NEVER};
 use crate::rate::RateLimiter;
+use crate::settings::Settings;
 
 /// While this many messages wait for a retry with a multiplier, only retries are delivered. Otherwise the outage of
 /// another service would move a whole backlog into this state, at 140 bytes per message.
@@ -104,7 +106,8 @@ impl Queue {
             return wait(WaitReason::MaxUnacked, None);
         }
         let Some(next) = self.ready.select(self.unsettled_count) else {
-            return wait(WaitReason::Groups, self.ready.groups().and_then(Groups::next_timer));
+            let reason = self.backlog_end().map_or(WaitReason::Groups, |_| WaitReason::Backlog);
+            return wait(reason, self.ready.groups().and_then(Groups::next_timer));
         };
         // `delivered` does not identify a retry: a crash sets it for a classic queue's whole backlog.
         let is_first_attempt = |message: Message| message.acquired_count == 0;
@@ -183,12 +186,45 @@ impl Queue {
     /// Moves the limits to the time `now`.
     pub(super) fn advance_limits(&mut self, now: Timestamp) {
         self.limits.now = now;
+        if self.has_finished_backlog() {
+            self.set_backlog_end(None);
+        }
         self.ready.advance(now, self.settings.scheduling.groups.is_some());
+    }
+
+    /// Makes new messages wait for the present ones, if the settings have just begun to order them by a
+    /// key. The queue cannot read the key of a stored message.
+    pub(super) fn separate_backlog(&mut self, previous: &Settings) {
+        let groups = self.settings.scheduling.groups.as_ref();
+        let previous = previous.scheduling.groups.as_ref().map(|it| &it.by);
+        match groups
+            .filter(|it| it.rules.concurrency == Some(1) && self.settings.safeguards.is_some())
+        {
+            Some(groups) if previous == Some(&groups.by) => {}
+            ordered => self.set_backlog_end(ordered.and(self.last_seq)),
+        }
+    }
+
+    fn backlog_end(&self) -> Option<Seq> {
+        self.ready.groups()?.precedence.backlog_end
+    }
+
+    fn set_backlog_end(&mut self, end: Option<Seq>) {
+        if let Some(groups) = self.ready.groups_mut() {
+            groups.precedence.backlog_end = end;
+        }
+    }
+
+    fn has_finished_backlog(&self) -> bool {
+        let is_later = |oldest: Option<Seq>, end| oldest.is_none_or(|oldest| oldest > end);
+        // The first test avoids a visit to each consumer.
+        self.backlog_end()
+            .is_some_and(|end| is_later(self.ready.oldest(), end) && is_later(self.oldest(), end))
     }
 
     /// When the limits need a tick, or [`NEVER`]. A queue that could deliver nothing needs none.
     pub(super) fn limits_deadline(&self) -> Timestamp {
-        if self.ready.groups().is_some_and(Groups::can_admit) {
+        if self.ready.groups().is_some_and(Groups::can_admit) || self.has_finished_backlog() {
             return self.limits.now;
         }
         match self.select() {

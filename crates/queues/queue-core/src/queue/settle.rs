@@ -38,17 +38,20 @@ impl Queue {
             None => &mut self.unsettled_gets,
         };
         if matches!(outcome, Outcome::Accept | Outcome::Unreadable) {
+            let exit =
+                if outcome == Outcome::Accept { Exit::Acknowledged } else { Exit::Unreadable };
             let (mut messages, mut bytes) = (0, 0);
             unsettled.take(first, last, |message| {
                 messages += 1;
                 bytes += u64::from(message.bytes);
                 self.ready.on_finished(message.seq);
+                if let Some(notes) = &mut self.notes {
+                    notes.on_left(message.seq, message.delivery_count, exit);
+                }
                 release(effects, message.seq);
             });
             self.unsettled_count -= messages;
             self.unsettled_bytes -= bytes;
-            let exit =
-                if outcome == Outcome::Accept { Exit::Acknowledged } else { Exit::Unreadable };
             self.balance.add_left(exit, messages);
         } else {
             let held = unsettled.len();
@@ -59,14 +62,17 @@ impl Queue {
             let judged = slot.filter(|_| failed && self.settings.assigns_blame());
             for mut message in requeued.drain(..) {
                 self.untrack_unsettled(&message);
-                if outcome == Outcome::Discard {
-                    self.discard(message, DeadLetterReason::Rejected, effects);
-                    continue;
-                }
-                let verdict = match judged.map(|slot| self.consumers.at_mut(slot)) {
-                    Some(consumer) => consumer.judge_failure(now, &mut message, outcome, held),
-                    None if failed => Verdict::Failed,
-                    None => Verdict::Returned,
+                let verdict = match (outcome, judged.map(|slot| self.consumers.at_mut(slot))) {
+                    (Outcome::Discard | Outcome::GiveUp, _) => {
+                        self.reject(message, outcome == Outcome::GiveUp, effects);
+                        continue;
+                    }
+                    (Outcome::Reschedule { is_failure, delay }, _) => {
+                        Verdict::Reported { is_failure, delay }
+                    }
+                    (_, Some(consumer)) => consumer.judge_failure(now, &mut message, outcome, held),
+                    (_, None) if failed => Verdict::Failed,
+                    (_, None) => Verdict::Returned,
                 };
                 self.requeue(now, message, verdict, effects);
             }
@@ -77,7 +83,7 @@ impl Queue {
         if let Some(slot) = slot.filter(|_| is_judged) {
             let conduct = &mut self.consumers.at_mut(slot).conduct;
             conduct.has_settled = true;
-            if matches!(outcome, Outcome::Accept | Outcome::Discard) {
+            if matches!(outcome, Outcome::Accept | Outcome::Discard | Outcome::GiveUp) {
                 conduct.rejected.clear();
             }
         }
@@ -91,6 +97,22 @@ impl Queue {
             None => {}
         }
         self.finish_settlement(now, more, effects);
+    }
+
+    /// Removes a message that its consumer does not want again, or parks it. With `is_reported`, the
+    /// worker has asked for the attention of an operator, so the message is never dropped.
+    fn reject(&mut self, mut message: Message, is_reported: bool, effects: &mut Vec<Effect>) {
+        let may_park = is_reported || self.settings.safeguards.is_some_and(|it| it.parks_rejected);
+        message.delivered |= may_park;
+        if may_park && self.park(message) {
+            return;
+        }
+        let reason = DeadLetterReason::Rejected;
+        if is_reported {
+            self.remove(message, reason, true, effects);
+        } else {
+            self.discard(message, reason, effects);
+        }
     }
 
     /// Requeues everything that the consumers in `slots` hold, and the gets of `detach`. Each
@@ -281,13 +303,15 @@ impl Queue {
     ) {
         message.delivered = true;
         message.acquired_count = message.acquired_count.saturating_add(1);
-        if message.acquired_count >= super::LOOPING_REQUEUES {
+        let requested = if let Verdict::Reported { delay, .. } = verdict { delay } else { None };
+        if message.acquired_count >= super::LOOPING_REQUEUES && requested.is_none_or(|it| it.0 == 0)
+        {
             self.redelivery_loop = Some((message.seq, message.acquired_count));
         }
         let failed = verdict.apply(&mut message, &self.settings);
         let Settings { delivery_limit, semantics, .. } = self.settings;
-        let retry =
-            self.settings.scheduling.retry.filter(|_| failed || verdict == Verdict::Returned);
+        let is_returned = matches!(verdict, Verdict::Returned | Verdict::Reported { .. });
+        let retry = self.settings.scheduling.retry.filter(|_| failed || is_returned);
         if failed {
             message.delivery_count = message.delivery_count.saturating_add(1);
             if self.settings.is_over_delivery_limit(message.delivery_count) {
@@ -300,14 +324,16 @@ impl Queue {
                 effects.push(Effect::MetaChanged { seq: message.seq });
             }
         }
-        match retry.and_then(|retry| retry.delay(message.seq, failed, message.delivery_count)) {
+        match requested.or_else(|| retry?.delay(message.seq, failed, message.delivery_count)) {
             Some(delay) => self.delay(message, now + delay),
             None => self.ready.requeue(message),
         }
     }
 
     fn delay(&mut self, message: Message, until: Timestamp) {
-        self.ready.on_delayed(message.seq);
+        if let Some(groups) = self.ready.groups_mut() {
+            groups.on_delayed(&message);
+        }
         self.delayed.push(message, until);
     }
 

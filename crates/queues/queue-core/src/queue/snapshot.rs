@@ -3,7 +3,7 @@
 //! ```text
 //!  header · arrival times · ready messages · delayed messages · consumers
 //!  unsettled `basic.get` messages · pending dead letters · acquired messages
-//!  [state of the limits · groups · balance · [consumer that runs ahead]]
+//!  [state of the limits · groups · balance · [additions of version 2]]
 //! ```
 //!
 //! The last part is omitted while it has its default, as in every snapshot of version 0.3.0. The
@@ -24,7 +24,10 @@ use crate::consumers::Consumers;
 use crate::dead_letters::PendingDeadLetters;
 use crate::delayed::DelayedMessages;
 use crate::error::DecodeError;
+use crate::groups::Precedence;
+use crate::groups::protection::Protection;
 use crate::message::Message;
+use crate::notes::Notes;
 use crate::queue::ahead::Ahead;
 use crate::ready::ReadyMessages;
 use crate::settings::Settings;
@@ -86,15 +89,14 @@ impl Queue {
         self.dead_letters.encode(out);
         self.acquired.encode(out);
         let has_counted = self.balance != Balance::starting_with(self.present_count());
-        if has_counted
-            || self.limits != Limits::default()
-            || self.has_groups()
-            || self.ahead.is_some()
-        {
+        let precedence = self.ready.groups().map(|groups| &groups.precedence);
+        let additions = (&self.ahead, &self.notes, precedence.filter(|it| **it != <_>::default()));
+        let has_additions = !matches!(additions, (None, None, None));
+        if has_counted || self.limits != Limits::default() || self.has_groups() || has_additions {
             varint::put_derived(out, &(self.limits, self.ready.groups(), Some(self.balance)));
         }
-        if let Some(ahead) = &self.ahead {
-            varint::put_derived(out, ahead);
+        if has_additions {
+            varint::put_derived(out, &additions);
         }
     }
 
@@ -122,14 +124,21 @@ impl Queue {
         } else {
             reader.take_derived()?
         };
-        let ahead: Option<Box<Ahead>> =
-            if reader.is_empty() { None } else { Some(reader.take_derived()?) };
+        let (ahead, notes, precedence): (
+            Option<Box<Ahead>>,
+            Option<Box<Notes>>,
+            Option<Precedence>,
+        ) = if reader.is_empty() { (None, None, None) } else { reader.take_derived()? };
         consumers.is_held = ahead.as_ref().is_some_and(|it| it.holds_others_until.is_some());
         reader.finish()?;
         match groups {
-            Some(groups) => ready.restore_groups(groups),
+            Some(groups) => ready.restore_groups(groups, &delayed),
             None if settings.scheduling.groups.is_some() => return Err(DecodeError::Truncated),
             None => {}
+        }
+        if let Some(groups) = ready.groups_mut() {
+            groups.precedence = precedence.unwrap_or_default();
+            groups.set_protection(Protection::of(&settings));
         }
         let mut queue = Self {
             last_seq,
@@ -144,6 +153,7 @@ impl Queue {
             dead_letters,
             consumers,
             ahead,
+            notes,
             unsettled_gets,
             acquired,
             unsettled_count,

@@ -11,6 +11,7 @@
 use model::id::Seq;
 
 use super::{PriorityLevel, ReadyMessages};
+use crate::delayed::DelayedMessages;
 use crate::error::DecodeError;
 use crate::groups::Groups;
 use crate::message::{Message, NEVER};
@@ -100,8 +101,8 @@ impl ReadyMessages {
     }
 
     /// Adds deserialized groups.
-    pub(crate) fn restore_groups(&mut self, mut groups: Box<Groups>) {
-        groups.rebuild(|message| self.track(message));
+    pub(crate) fn restore_groups(&mut self, mut groups: Box<Groups>, delayed: &DelayedMessages) {
+        groups.rebuild(delayed, |message| self.track(message));
         self.groups = Some(groups);
     }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::id::{ConsumerId, Seq};
-use model::settings::{DelayedRetry, RetryType, Safeguards};
+use model::settings::{DelayedRetry, Multiplier, RetryType, Safeguards};
 use model::time::{Millis, Timestamp};
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -29,7 +29,7 @@ fn limited(semantics: Semantics, limit: u32) -> Settings {
 fn backing_off(semantics: Semantics, limit: u32) -> Settings {
     let mut settings = limited(semantics, limit);
     let retry = DelayedRetry::linear(RetryType::Failed, Millis(60_000), Millis(60_000));
-    settings.scheduling.retry = Some(DelayedRetry { multiplier: Some(2), ..retry });
+    settings.scheduling.retry = Some(DelayedRetry { multiplier: Multiplier::new(2.0), ..retry });
     settings
 }
 

@@ -131,19 +131,29 @@ impl Fixture {
         priority: Option<u8>,
         ttl: Option<u64>,
     ) -> Vec<Effect> {
-        let seq = Seq(self.next_seq);
+        let message = self.next_message(key, bytes, priority, ttl);
+        let effects = self.apply(Command::Enqueue(message));
+        assert!(matches!(self.reply, Reply::Enqueued | Reply::Rejected));
+        effects
+    }
+
+    fn next_message(
+        &mut self,
+        key: Option<u64>,
+        bytes: u32,
+        priority: Option<u8>,
+        ttl: Option<u64>,
+    ) -> NewMessage {
         self.next_seq += 1;
-        let effects = self.apply(Command::Enqueue(NewMessage {
-            seq,
+        NewMessage {
+            seq: Seq(self.next_seq - 1),
             bytes,
             properties_bytes: 0,
             priority,
             ttl: ttl.map(Millis),
             group: key.map(GroupId),
             restored: None,
-        }));
-        assert!(matches!(self.reply, Reply::Enqueued | Reply::Rejected));
-        effects
+        }
     }
 
     pub(crate) fn consume(&mut self, subscription: Subscription) -> Vec<Effect> {
@@ -253,6 +263,19 @@ impl Fixture {
             }
         }
         self.queue = restored;
+    }
+
+    /// Replaces the queue with a copy that has passed through a snapshot.
+    pub(crate) fn reload(&mut self) {
+        let mut snapshot = Vec::new();
+        self.queue.encode(&mut snapshot);
+        self.queue = Queue::decode(&snapshot).unwrap();
+    }
+
+    /// Publishes a message that returns to the front of the group `key`.
+    pub(crate) fn replay(&mut self, key: u64) -> Vec<Effect> {
+        let message = self.next_message(Some(key), 10, None, None);
+        self.apply(Command::EnqueueReplayed(message))
     }
 
     /// Returns the ready and unsettled message counts.

@@ -207,6 +207,7 @@ fn groups_are_listed_by_size_by_blocked_time_or_by_key() {
         due_at: Some(Timestamp(1_130)),
         blocked_since: Some(Timestamp(1_000)),
         parked: None,
+        is_paused: false,
     };
     let working = GroupState {
         id: GroupId(2),
@@ -218,6 +219,7 @@ fn groups_are_listed_by_size_by_blocked_time_or_by_key() {
         due_at: None,
         blocked_since: Some(Timestamp(1_030)),
         parked: None,
+        is_paused: false,
     };
     let queue = &fixture.queue;
     assert_eq!(queue.list_groups(GroupSelection::Largest, 2), [working, retrying]);

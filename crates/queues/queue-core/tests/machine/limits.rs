@@ -2,7 +2,7 @@
 
 use model::id::Seq;
 use model::scheduling::{Rate, Scheduling, WaitReason};
-use model::settings::{DelayedRetry, RetryType};
+use model::settings::{DelayedRetry, Multiplier, RetryType};
 use model::time::{Millis, Timestamp};
 use queue_core::command::{Command, Outcome, Reply};
 use queue_core::effect::DeadLetterReason;
@@ -26,6 +26,7 @@ fn paused(base: Settings) -> Settings {
 
 fn with_retry(base: Settings, multiplier: Option<u8>) -> Settings {
     let linear = DelayedRetry::linear(RetryType::Failed, Millis(100), Millis(250));
+    let multiplier = multiplier.and_then(|it| Multiplier::new(it.into()));
     let retry = Some(DelayedRetry { multiplier, ..linear });
     Settings { scheduling: Scheduling { retry, ..base.scheduling }, ..base }
 }

@@ -492,10 +492,6 @@ impl Model {
             Command::Enqueue(incoming) | Command::EnqueueExpendable(incoming) => {
                 self.enqueue(incoming)
             }
-            Command::EnqueueIfRoom(_) => unreachable!("no scenario moves a message in"),
-            Command::RunAhead { .. } | Command::TakeBack { .. } | Command::Recall => {
-                unreachable!("`ahead` covers them")
-            }
             Command::Consume(subscription) => self.consume(subscription),
             Command::Cancel { consumer } if self.find(consumer).is_none() => Reply::Done,
             Command::Cancel { consumer } => self.cancel(|id| id == consumer),
@@ -572,13 +568,12 @@ impl Model {
                 self.catch_up();
                 Reply::Done
             }
-            Command::DeleteMessage { .. } => unreachable!("the model of scheduling covers it"),
-            Command::RetryParked { .. } => unreachable!("the properties of blame cover it"),
             Command::Touch => {
                 self.mark_used();
                 Reply::Done
             }
             Command::Tick => self.tick(),
+            _ => unreachable!("another module covers {command:?}"),
         }
     }
 
@@ -784,6 +779,7 @@ impl Model {
                 Outcome::Return | Outcome::Nack => self.requeue(seq, false),
                 Outcome::Retry | Outcome::Lost => self.requeue(seq, true),
                 Outcome::Discard => self.discard(seq, DeadLetterReason::Rejected),
+                Outcome::Reschedule { .. } | Outcome::GiveUp => unreachable!("`jobs` covers them"),
             }
         }
         if let Some(index) = id.and_then(|id| self.find(id)) {

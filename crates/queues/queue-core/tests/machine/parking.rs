@@ -3,11 +3,10 @@
 use model::balance::Exit;
 use model::id::Seq;
 use model::scheduling::{GroupBy, GroupId, GroupRules, GroupSelection, Grouping};
-use model::settings::{AtLimit, DelayedRetry, RetryType, Safeguards};
+use model::settings::{AtLimit, DelayedRetry, Multiplier, RetryType, Safeguards};
 use model::time::{Millis, Timestamp};
 use queue_core::command::{Command, NewMessage, Outcome, Reply, RestoredState};
 use queue_core::effect::DeadLetterReason;
-use queue_core::queue::Queue;
 use queue_core::queue::select::MAX_DELAYED;
 use queue_core::settings::Settings;
 
@@ -21,7 +20,7 @@ pub(crate) fn parking(max_groups: u32) -> Settings {
     let rules = GroupRules { concurrency: Some(1), max_groups, ..GroupRules::UNLIMITED };
     settings.scheduling.groups = Some(Box::new(Grouping { by: GroupBy::RoutingKey, rules }));
     let retry = DelayedRetry::linear(RetryType::Failed, Millis(100), Millis(100));
-    settings.scheduling.retry = Some(DelayedRetry { multiplier: Some(2), ..retry });
+    settings.scheduling.retry = Some(DelayedRetry { multiplier: Multiplier::new(2.0), ..retry });
     settings
 }
 
@@ -31,9 +30,7 @@ fn parked(max_groups: u32) -> Fixture {
     fixture.publish_keys(&[7, 7]);
     assert_eq!(fixture.consume_prefetch(1, 1), [deliver(1, 1)]);
     assert_eq!(fixture.settle(1, 1, Outcome::Retry), []);
-    let mut snapshot = Vec::new();
-    fixture.queue.encode(&mut snapshot);
-    fixture.queue = Queue::decode(&snapshot).unwrap();
+    fixture.reload();
     fixture
 }
 

@@ -88,8 +88,7 @@ fn settings(semantics: Semantics) -> impl Strategy<Value = Settings> {
         dead_letter: rest.0 != rest.3,
         at_least_once: rest.2.is_some(),
         single_active_consumer: rest.4,
-        semantics,
-        safeguards: None,
+        ..Settings::new(semantics)
     })
 }
 

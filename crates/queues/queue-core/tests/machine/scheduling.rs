@@ -8,7 +8,7 @@ use model::id::{ConsumerId, Seq};
 use model::scheduling::{
     GroupBy, GroupId, GroupMode, GroupRules, GroupSelection, Grouping, Rate, RatePeriod, Scheduling,
 };
-use model::settings::{DelayedRetry, RetryType};
+use model::settings::{DelayedRetry, Multiplier, RetryType};
 use model::time::{Millis, Timestamp};
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -604,7 +604,8 @@ fn grouping() -> impl Strategy<Value = Box<Grouping>> {
 }
 
 fn settings(semantics: Semantics) -> impl Strategy<Value = Settings> {
-    let retry = (select(&[RetryType::Failed, RetryType::All]), select(&[None, Some(2)]));
+    let retry =
+        (select(&[RetryType::Failed, RetryType::All]), select(vec![None, Multiplier::new(1.5)]));
     let retry = retry.prop_map(|(retry_type, multiplier)| DelayedRetry {
         multiplier,
         jitter_percent: 20,

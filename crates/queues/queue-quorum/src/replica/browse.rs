@@ -67,6 +67,8 @@ impl Replica {
         batch.entries.truncate(count);
         for entry in &mut batch.entries {
             entry.arrived_at = self.machine.store().arrived_at(entry.seq);
+            entry.error =
+                self.machine.queue().and_then(|it| it.last_error(entry.seq)).map(Into::into);
         }
         let (locations, _) = reads.finish();
         let (inbox, queue) = (Arc::clone(&cx.inbox), spec.id);

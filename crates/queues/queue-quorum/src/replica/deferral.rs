@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use client_api::request::Outcome;
 use model::id::ConsumerId;
+use model::job::Note;
 use model::time::{Millis, Timestamp};
 use queue_shard::command::Settlement;
 use queue_shard::rpc::command::{self, QueueCommand, SeqRange};
@@ -50,6 +51,8 @@ impl Deferral {
             while let Some(command) = batch.next_command() {
                 match command {
                     QueueCommand::Sent { consumer, .. } => _ = self.reporters.insert(consumer),
+                    QueueCommand::Notes(notes)
+                        if notes.iter().all(|it| matches!(it.note, Note::Trace(_))) => {}
                     QueueCommand::Settle {
                         ranges,
                         outcome: Settlement::Client(Outcome::Accept) | Settlement::AutoAck,

@@ -15,6 +15,7 @@ use queue_shard::command::Settlement;
 use queue_shard::context::ShardContext;
 use queue_shard::rpc::command::{GetDelivery, QueueCommand, SeqRange};
 use queue_shard::rpc::response::{QueueEvent, Reply};
+use queue_shard::settings::TypeSettings;
 use queue_shard::spec::QueueSpec;
 
 use super::Replica;
@@ -148,14 +149,14 @@ impl Replica {
                 };
                 let holder = Some(consumer);
                 let message =
-                    self.prepare_delivery(message, holder, seq, redelivered, delivery_count);
+                    self.prepare_delivery(spec, message, holder, seq, redelivered, delivery_count);
                 let event = QueueEvent::Deliver { consumer, seq, redelivered, resent, message };
                 self.push_event(spec.id, boot, event);
             }
             (Outgoing::GetDelivery(get), Some(message)) => {
                 let GetDelivery { seq, redelivered, delivery_count, remaining, .. } = get;
                 let message =
-                    self.prepare_delivery(message, None, seq, redelivered, delivery_count);
+                    self.prepare_delivery(spec, message, None, seq, redelivered, delivery_count);
                 let reply = Reply::GetOk { seq, redelivered, message, remaining };
                 let event = QueueEvent::Reply { number: get.number, reply };
                 self.push_event(spec.id, get.sender, event);
@@ -170,6 +171,7 @@ impl Replica {
     /// change must therefore travel in [`Outgoing`], as `failures` does.
     fn prepare_delivery(
         &self,
+        spec: &QueueSpec,
         message: Message,
         holder: Option<ConsumerId>,
         seq: Seq,
@@ -179,7 +181,9 @@ impl Replica {
         let Some(queue) = self.machine.queue() else { return message };
         let (acquired, failures) =
             if redelivered { (queue.acquired_count(holder, seq), failures) } else { (0, 0) };
-        queue_shard::delivery::prepare(message, queue.settings(), acquired, failures)
+        let message = queue_shard::delivery::prepare(message, queue, seq, acquired, failures);
+        let deduplication = self.machine.settings().and_then(TypeSettings::deduplication);
+        queue_shard::returning::mark(message, &spec.name, deduplication)
     }
 
     /// Drops and requeues the queued deliveries of a removed consumer, except those it may already

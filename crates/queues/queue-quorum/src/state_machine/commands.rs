@@ -46,6 +46,7 @@ impl QueueStateMachine {
                 let previous = self.consumer_location(consumer);
                 if let Some(spec) = self.subscriptions.remove(&consumer) {
                     self.store.cancel(cx, &spec);
+                    self.activate_standby(cx, &spec);
                 }
                 cx.outputs.push(Output::Unsubscribed { consumer, previous });
                 cx.reply(Reply::Cancelled(self.queue().is_some_and(Queue::is_abandoned)));
@@ -99,7 +100,7 @@ impl QueueStateMachine {
                 }
             }
             // Never downgrade: two leaders may have proposed different versions.
-            QueueCommand::Version(next) => self.version = self.version.max(next),
+            QueueCommand::Version(next) => self.raise_version(next),
             QueueCommand::Forwarded(progress) => self.on_forwarded(cx, progress),
             QueueCommand::Settle { .. }
             | QueueCommand::Sent { .. }
@@ -108,6 +109,7 @@ impl QueueStateMachine {
             | QueueCommand::Limit { .. }
             | QueueCommand::RunAhead { .. }
             | QueueCommand::TakeBack { .. }
+            | QueueCommand::Notes(_)
             | QueueCommand::Get { .. }
             | QueueCommand::Move(_)
             | QueueCommand::Progress(_)
@@ -176,7 +178,9 @@ impl QueueStateMachine {
             cx.outputs.push(Output::Dropped { seq });
             return cx.reply(Reply::Stopped);
         }
-        let key = self.deduplication().and_then(|settings| PublishKey::new(settings, &publish));
+        let key = self
+            .deduplication()
+            .and_then(|settings| PublishKey::new(settings, &publish, self.version));
         if key.is_some_and(|key| self.is_duplicate(key)) {
             // Without a refusal the publish is confirmed, like the original earlier in the log.
             self.duplicate_count += 1;
@@ -231,8 +235,13 @@ impl QueueStateMachine {
     }
 
     fn consume(&mut self, cx: &mut Context<'_>, spec: ConsumerSpec) {
-        let result =
-            if self.is_deleted { ConsumeResult::NoQueue } else { self.store.subscribe(cx, &spec) };
+        let result = if self.is_deleted {
+            ConsumeResult::NoQueue
+        } else if self.must_stand_by(&spec) {
+            ConsumeResult::Subscribed
+        } else {
+            self.store.subscribe(cx, &spec)
+        };
         if result == ConsumeResult::Subscribed {
             self.subscriptions.insert(spec.consumer, spec);
         } else {

@@ -5,17 +5,22 @@
 //! committed, which makes it safe to retry a publish across a failover.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::sync::LazyLock;
 
 use message::properties::MessageExt as _;
 use message::table;
+use model::history::History;
 use model::id::Seq;
 use model::settings::{Deduplication, DeduplicationWindow};
 use model::time::{Millis, Timestamp};
+use model::version::V2;
+use queue_core::queue::Queue;
 use queue_shard::rpc::command::{Admission, PublishedMessage};
 use serde::{Deserialize, Serialize};
 
 use super::QueueStateMachine;
 use super::keys::MessageKey;
+use super::store::Store;
 
 /// How long expired keys may stay in memory, so that an idle queue removes them in batches.
 const TRIM_DELAY: Millis = Millis(1000);
@@ -24,21 +29,31 @@ const TRIM_DELAY: Millis = Millis(1000);
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PublishKey {
     key: MessageKey,
-    /// The message comes from another queue or a backup. It may be the only copy, returning to this
-    /// queue, so its key does not make it a duplicate.
+    /// The message may be the only copy, returning to this queue from another or from a backup, so its
+    /// key does not make it a duplicate.
     is_exempt: bool,
+    /// The message was delayed, or is a dead letter.
+    is_forwarded: bool,
 }
+
+/// Follows the keys that were in the window when the upgrade from 0.4.0 was finalised. Their messages
+/// may have been delivered without a mark, and be returning after a delay. No publish has an empty key.
+static END_OF_UNMARKED: LazyLock<MessageKey> = LazyLock::new(|| MessageKey::new(b""));
 
 impl PublishKey {
     /// Returns `None` if the header is missing, void or empty.
-    pub(super) fn new(settings: &Deduplication, publish: &PublishedMessage) -> Option<Self> {
+    pub(super) fn new(
+        settings: &Deduplication,
+        publish: &PublishedMessage,
+        version: u8,
+    ) -> Option<Self> {
         let headers = publish.message.headers()?;
         let key = table::get(headers, &settings.header)?.as_key().filter(|key| !key.is_empty())?;
-        // `x-death` also covers dead letters that a client publishes back.
-        let is_exempt = matches!(publish.admission, Admission::Moved | Admission::MovedIfRoom)
+        // From version 2, the publisher's node reads `x-death`, because it knows the queue's name.
+        let is_exempt = !matches!(publish.admission, Admission::Normal | Admission::Expendable)
             || publish.restored.is_some()
-            || table::get(headers, "x-death").is_some();
-        Some(Self { key: MessageKey::new(&key), is_exempt })
+            || (version < V2 && table::get(headers, "x-death").is_some());
+        Some(Self { key: MessageKey::new(&key), is_exempt, is_forwarded: publish.is_forwarded })
     }
 }
 
@@ -95,9 +110,10 @@ impl QueueStateMachine {
         self.settings()?.deduplication()
     }
 
-    /// The number of keys in the window, which no length limit of the queue bounds.
+    /// The size of the window and the history, in keys. No length limit of the queue bounds it.
     pub(crate) fn window_key_count(&self) -> u64 {
-        self.recent_keys.len() as u64
+        let history_bytes = self.queue().and_then(Queue::history).map_or(0, History::bytes);
+        self.recent_keys.len() as u64 + history_bytes / Deduplication::KEY_BYTES
     }
 
     /// When an entry should be applied to remove expired keys.
@@ -110,8 +126,19 @@ impl QueueStateMachine {
         self.deduplication()?.window
     }
 
-    pub(super) fn is_duplicate(&self, PublishKey { key, is_exempt }: PublishKey) -> bool {
-        if is_exempt {
+    pub(super) fn raise_version(&mut self, next: u8) {
+        if self.version < V2 && next >= V2 && self.recent_keys.len() > 0 {
+            self.recent_keys.insert(self.timestamp, *END_OF_UNMARKED);
+        }
+        self.version = self.version.max(next);
+    }
+
+    pub(super) fn is_duplicate(
+        &self,
+        PublishKey { key, is_exempt, is_forwarded }: PublishKey,
+    ) -> bool {
+        let has_unmarked = || self.version < V2 || self.recent_keys.keys.contains(&END_OF_UNMARKED);
+        if is_exempt || (is_forwarded && has_unmarked()) {
             return false;
         }
         if self.window().is_some() {
@@ -140,9 +167,15 @@ impl QueueStateMachine {
         }
     }
 
-    /// Removes all but the newest `keep` keys from the window, which can then grow again.
+    /// Removes all but the newest `keep` keys from the window, which can then grow again. The history
+    /// gets the memory that remains.
     pub(super) fn forget_keys(&mut self, keep: u32) {
         self.recent_keys.trim(self.timestamp, DeduplicationWindow { size: keep, ttl: None });
+        if let Store::Queue(store) = &mut self.store {
+            store.shrink_history(
+                (u64::from(keep) - self.recent_keys.len() as u64) * Deduplication::KEY_BYTES,
+            );
+        }
     }
 
     /// Adapts the keys to the current settings. Keys of another header or mode are meaningless,

@@ -20,7 +20,7 @@ use queue_core::effect::DeadLetterReason;
 use queue_core::meta::{MessageMeta, SizeClass};
 use queue_core::queue::browse::Stage;
 use queue_shard::browse::Messages;
-use queue_shard::command::{DeleteConditions, DeleteResult};
+use queue_shard::command::{DeleteConditions, DeleteResult, MoveCommand, MoveStep};
 use queue_shard::discards::DiscardReason;
 use queue_shard::forwarder::{Backlog, Cause, ForwardMode};
 use queue_shard::rpc::command::{PublishedMessage, QueueCommand};
@@ -99,6 +99,7 @@ impl Request {
         let delay = match publish.restored {
             // The TTL of a restored message is its remaining delay.
             Some(_) => publish.ttl.unwrap_or_default(),
+            None if delay == Millis(0) && id.is_some() => delay,
             // Entry timestamps are rounded down, which must not make a message early.
             None => delay + Millis(1),
         };
@@ -246,13 +247,30 @@ impl DelayStore {
 
     fn tick(&mut self, cx: &mut Context<'_>) {
         let elapsed = self.pending.by_time.iter().take_while(|[due_at, _]| *due_at <= cx.now.0);
-        let seqs: Vec<Seq> = elapsed.take(MAX_DUE_PER_TICK).map(|[_, seq]| Seq(seq)).collect();
-        for seq in seqs {
-            if let Some(message) = self.take_pending(seq) {
-                self.due.insert(message);
-                cx.outputs.push(Output::Due { seq });
-            }
-        }
+        self.end_delays(cx, elapsed.take(MAX_DUE_PER_TICK).map(|[_, seq]| Seq(seq)).collect());
+    }
+
+    /// Makes the pending messages among `seqs` due, and returns them.
+    fn end_delays(&mut self, cx: &mut Context<'_>, mut seqs: Vec<Seq>) -> Vec<Seq> {
+        seqs.retain(|&seq| {
+            let Some(message) = self.take_pending(seq) else { return false };
+            self.due.insert(message);
+            cx.outputs.push(Output::Due { seq });
+            true
+        });
+        seqs
+    }
+
+    /// The due and the pending messages after the due time and sequence number `after`, in that order.
+    fn by_time(&self, after: [u64; 2]) -> Messages<'_> {
+        let next = move |after: &[u64; 2]| {
+            let indexes = [&self.due, &self.pending].into_iter();
+            indexes.filter_map(|it| it.by_time.iter_from(*after).find(|key| key != after)).min()
+        };
+        Box::new(std::iter::successors(next(&after), next).filter_map(|[due_at, seq]| {
+            let (seq, meta, stage) = self.describe(Seq(seq))?;
+            Some((seq, MessageMeta { expires_at: Some(Timestamp(due_at)), ..meta }, stage))
+        }))
     }
 
     /// The reply excludes the due messages: only the leader knows which were already forwarded.
@@ -289,11 +307,15 @@ impl MessageStore for DelayStore {
                 if publish.restored.is_none() && !self.fits(message, key) {
                     return Published::Refused;
                 }
+                let is_undelayed = publish.restored.is_none() && message.due_at == cx.now;
                 if message.due_at <= cx.now + CACHED_DELAY {
                     cx.outputs.push(Output::Stored { seq, publish });
                 }
                 if let Some(replaced) = self.schedule(message, key) {
                     self.cancel_pending(cx, replaced);
+                }
+                if is_undelayed {
+                    self.end_delays(cx, vec![seq]);
                 }
                 Published::Stored
             }
@@ -318,6 +340,17 @@ impl MessageStore for DelayStore {
             QueueCommand::CancelDelayed { seq } => {
                 let was_pending = self.cancel_pending(cx, seq);
                 cx.reply(Reply::DelayedCancelled(was_pending));
+            }
+            // Without a list, the caller repeats the command until no message is left.
+            QueueCommand::Move(MoveCommand {
+                step: MoveStep::EndDelay(None), mut seqs, ..
+            }) => {
+                if seqs.is_empty() {
+                    let earliest = self.pending.by_time.iter().take(model::job::MAX_ENDED_DELAYS);
+                    seqs.extend(earliest.map(|[_, seq]| Seq(seq)));
+                }
+                let ended = self.end_delays(cx, seqs);
+                cx.reply(Reply::Moved(ended));
             }
             other => cx.ignore(&other),
         }
@@ -370,12 +403,7 @@ impl MessageStore for DelayStore {
 
     fn browse(&self, cursor: Cursor) -> Messages<'_> {
         let seqs: Box<dyn Iterator<Item = Seq>> = match cursor {
-            Cursor::Due(after) => {
-                let after = [after.due_ms, after.id];
-                let later =
-                    self.pending.by_time.iter_from(after).skip_while(move |key| *key == after);
-                Box::new(later.map(|[_, seq]| Seq(seq)))
-            }
+            Cursor::Due(after) => return self.by_time([after.due_ms, after.id]),
             Cursor::Range(range) => {
                 let first_from = |first: Seq| {
                     let indexes = [&self.pending, &self.due].into_iter();

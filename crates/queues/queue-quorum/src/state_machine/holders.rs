@@ -64,8 +64,9 @@ impl QueueStateMachine {
         };
         let unsubscribed: Vec<Output> = detach.consumers.iter().map(unsubscribed).collect();
         self.store.detach(cx, detach);
-        for consumer in &detach.consumers {
-            self.subscriptions.remove(consumer);
+        let removed = detach.consumers.iter().filter_map(|id| self.subscriptions.remove(id));
+        for spec in removed.collect::<Vec<_>>() {
+            self.activate_standby(cx, &spec);
         }
         cx.outputs.extend(unsubscribed);
     }

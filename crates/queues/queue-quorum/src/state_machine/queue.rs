@@ -99,6 +99,10 @@ impl QueueStore {
         &self.queue
     }
 
+    pub(super) fn shrink_history(&mut self, max_bytes: u64) {
+        self.queue.shrink_history(max_bytes);
+    }
+
     pub(super) fn postpone_auto_delete(&mut self) {
         self.queue.postpone_auto_delete();
     }
@@ -219,8 +223,12 @@ impl QueueStore {
     fn apply_move(&mut self, cx: &mut Context<'_>, command: MoveCommand) -> Vec<Seq> {
         let MoveCommand { connection, step, mut seqs } = command;
         let owner = (cx.sender, connection);
-        if step == MoveStep::Parked(ParkedAction::RetryAll) {
-            seqs = self.queue.parked().collect();
+        match step {
+            MoveStep::Parked(ParkedAction::RetryAll) => seqs = self.queue.parked().collect(),
+            MoveStep::EndDelay(group) => {
+                seqs = self.queue.retry_now(cx.now, group, seqs, &mut self.effects);
+            }
+            _ => {}
         }
         seqs.retain(|&seq| {
             let is_held = self.moves.get(&seq) == Some(&owner);
@@ -238,9 +246,12 @@ impl QueueStore {
                     self.queue.apply(cx.now, Command::RemoveAcquired { seq }, &mut self.effects);
                     true
                 }
-                MoveStep::Parked(_) if !self.queue.is_parked(seq) => false,
-                MoveStep::Delete | MoveStep::Parked(ParkedAction::Skip) => {
+                MoveStep::EndDelay(_) => true,
+                MoveStep::Delete => {
                     self.run(cx, Command::DeleteMessage { seq }) == CoreReply::Count(1)
+                }
+                MoveStep::Parked(ParkedAction::Skip) => {
+                    self.run(cx, Command::SkipParked { seq }) == CoreReply::Count(1)
                 }
                 MoveStep::Parked(_) => {
                     self.run(cx, Command::RetryParked { seq }) == CoreReply::Count(1)
@@ -294,6 +305,7 @@ impl MessageStore for QueueStore {
                 }
                 return self.forget_if_drained(consumer);
             }
+            QueueCommand::Notes(notes) => Command::Note(notes),
             QueueCommand::Touch => Command::Touch,
             QueueCommand::NodeLost { .. } => return self.queue.on_node_lost(cx.now),
             QueueCommand::Tick => Command::Tick,

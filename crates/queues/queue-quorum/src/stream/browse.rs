@@ -58,6 +58,7 @@ fn to_entry((offset, message): &(u64, Message)) -> BrowseEntry {
         dead_letter_reason: None,
     };
     BrowseEntry {
+        error: None,
         seq: Seq(*offset),
         meta,
         stage: Stage::Ready,

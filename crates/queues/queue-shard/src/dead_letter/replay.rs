@@ -13,6 +13,7 @@ pub struct Origin<'a> {
     pub queue: &'a str,
     pub exchange: &'a str,
     pub routing_key: &'a str,
+    pub reason: &'a str,
 }
 
 /// Returns `None` unless the broker has dead-lettered the message. An `x-death` header from a
@@ -24,6 +25,7 @@ pub fn origin(message: &Message) -> Option<Origin<'_>> {
         queue: short_string(table::get(entry, "queue")?)?,
         exchange: short_string(table::get(entry, "exchange")?)?,
         routing_key: short_string(table::get(entry, "routing-keys")?.items()?.next()?)?,
+        reason: short_string(table::get(entry, "reason")?)?,
     })
 }
 

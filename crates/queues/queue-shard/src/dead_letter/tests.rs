@@ -166,7 +166,15 @@ fn replay_restores_the_route_of_the_last_death_but_not_the_expiration() {
     let keyed = DeathInfo { routing_key: Some("dl"), ..death("q", DeadLetterReason::Rejected) };
     let dead = build_dead_letter(&message(vec![], Some("50")), "dlx", keyed).message;
     let origin = replay::origin(&dead);
-    assert_eq!(origin, Some(replay::Origin { queue: "q", exchange: "source", routing_key: "key" }));
+    assert_eq!(
+        origin,
+        Some(replay::Origin {
+            queue: "q",
+            exchange: "source",
+            routing_key: "key",
+            reason: "rejected"
+        })
+    );
     let copy = replay::moved_copy(&dead, origin);
     assert_eq!((copy.exchange(), copy.routing_key(), copy.body()), ("source", "key", &b"body"[..]));
     assert_eq!(headers(&copy), headers(&dead));

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use model::flow::FlowReason;
 use model::id::{QueueId, Seq};
+use model::scheduling::GroupBy;
 use model::time::{Millis, Timestamp};
 
 use super::pacer::Pacer;
@@ -46,6 +47,8 @@ pub(super) struct Lane {
     catching_up: bool,
     /// Whether the target has refused the last dead letter, which waits for a retry.
     pub(super) is_refused: bool,
+    /// The group key of a target that limits the length of its groups, once it has refused a letter.
+    pub(super) limited_by: Option<GroupBy>,
     pacer: Pacer,
 }
 
@@ -64,8 +67,19 @@ impl Lane {
             progress_at: now,
             catching_up: false,
             is_refused: false,
+            limited_by: None,
             pacer: Pacer::default(),
         }
+    }
+
+    /// Returns an empty lane that takes over the refusal of this one, which then continues at full
+    /// speed. Nothing may be in flight.
+    pub(super) fn split_off(&mut self) -> Self {
+        let fresh = Self::new(self.retry_at, self.window_bytes);
+        let backlog = std::mem::take(&mut self.backlog);
+        let mut refused = std::mem::replace(self, Self { backlog, ..fresh });
+        refused.retry_at = refused.retry_at + Millis(refused.backoff);
+        refused
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -160,7 +174,9 @@ impl Lane {
             }
             self.window = 1;
             self.backoff = (self.backoff * 2).clamp(MIN_BACKOFF_MS, MAX_BACKOFF_MS);
-            self.retry_at = now + Millis(self.backoff);
+            // The first refusal may be that of a group, for which the other letters must not wait.
+            let may_divert = self.limited_by.is_some() && self.backoff == MIN_BACKOFF_MS;
+            self.retry_at = now + Millis(if may_divert { 0 } else { self.backoff });
         }
     }
 }

@@ -6,6 +6,7 @@ use model::id::{QueueId, Seq};
 use runtime::memory::Reservation;
 use tokio::sync::oneshot;
 
+use super::group_lanes::LaneId;
 use crate::command::{Batch, Command, QueueOp, send_reply};
 use crate::context::ShardContext;
 use crate::inbox::Inbox;
@@ -15,7 +16,7 @@ use crate::spec::QueueSpec;
 #[derive(Debug, Clone, Copy)]
 pub struct ForwardResult {
     pub(super) seq: Seq,
-    pub(super) target: QueueId,
+    pub(super) lane: LaneId,
     /// `None`: the target is unavailable, and may or may not have the message.
     pub(super) accepted: Option<bool>,
 }
@@ -39,7 +40,7 @@ impl ForwardReceipt {
     /// fails if the target is deleted or unavailable; it may then have the message or not.
     pub fn channel(seq: Seq, target: QueueId) -> (Self, oneshot::Receiver<bool>) {
         let (sender, receiver) = oneshot::channel();
-        let result = ForwardResult { seq, target, accepted: None };
+        let result = ForwardResult { seq, lane: (target, None), accepted: None };
         (Self { recipient: Recipient::Task(Some(sender)), result }, receiver)
     }
 
@@ -48,7 +49,7 @@ impl ForwardReceipt {
         cx: &mut ShardContext,
         source: &QueueSpec,
         seq: Seq,
-        target: QueueId,
+        lane: LaneId,
         bytes: u64,
     ) -> Self {
         let recipient = Recipient::Queue {
@@ -57,7 +58,7 @@ impl ForwardReceipt {
             _memory: cx.memory.budget.dead_letters.charge(bytes),
             posted: Some(Arc::clone(&cx.background(&source.vhost).posted_letters)),
         };
-        Self { recipient, result: ForwardResult { seq, target, accepted: None } }
+        Self { recipient, result: ForwardResult { seq, lane, accepted: None } }
     }
 
     /// Called when the shard of the target has taken the message from its inbox.

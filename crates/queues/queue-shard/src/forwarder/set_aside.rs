@@ -49,6 +49,7 @@ impl SourceQueue<'_> {
                 Reason::PolicySkipped
             }
             (_, DeadLetterReason::DeliveryLimit) => Reason::DeliveryLimit,
+            (_, DeadLetterReason::Rejected) => Reason::Failed,
             (_, DeadLetterReason::Expired) if safeguards.is_expiry_imposed => {
                 Reason::SessionExpired
             }

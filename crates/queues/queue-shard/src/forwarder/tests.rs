@@ -1,4 +1,5 @@
 mod context;
+mod group_lanes;
 mod set_aside;
 
 use amq_protocol_types::FieldTable;
@@ -70,6 +71,10 @@ impl Fixture {
     }
 
     fn declare(&self, name: &str) -> QueueId {
+        self.declare_with(name, FieldTable::default(), Vec::new())
+    }
+
+    fn declare_with(&self, name: &str, arguments: FieldTable, members: Vec<NodeId>) -> QueueId {
         let declare = DeclareQueue {
             vhost: "/".into(),
             name: name.into(),
@@ -77,10 +82,10 @@ impl Fixture {
             durable: true,
             auto_delete: false,
             exclusive_owner: None,
-            arguments: FieldTable::default(),
+            arguments,
             user: "guest".into(),
             home: NodeId(1),
-            members: Vec::new(),
+            members,
             offline_members: Vec::new(),
         };
         self.apply(MetadataCommand::DeclareQueue(declare));
@@ -189,7 +194,7 @@ impl Fixture {
         for _ in 0..100 {
             self.run_batch(100);
             for mut receipt in
-                self.pending_receipts.extract_if(.., |sent| sent.result.target == target)
+                self.pending_receipts.extract_if(.., |sent| sent.result.lane.0 == target)
             {
                 seen.push(receipt.result.seq.0);
                 receipt.result.accepted = accepted;

@@ -42,6 +42,7 @@ mod outage;
 mod publishes;
 mod query;
 pub mod retry;
+mod traces;
 pub mod waiter;
 mod window;
 
@@ -53,8 +54,10 @@ use client_api::request::{ChannelId, CreditRequest, Delivery, Error, Event, Flow
 use model::cancel::CancelReason;
 use model::flow::FlowReason::{QueueDeleted, QueueFull, QueueUnavailable};
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
+use model::job::DeliveryNote;
 use model::sequencing::{NodeBoot, ResendBuffer};
 use model::time::{Millis, Timestamp};
+use model::unacknowledged::Holder;
 use model::version;
 use serde::{Deserialize, Serialize};
 
@@ -194,6 +197,9 @@ pub struct QueueClient {
     last_query: u64,
     consumers: BTreeMap<ConsumerId, LocalConsumer>,
     ahead: ahead::Ahead,
+    pub(super) keeps_history: bool,
+    /// The deliveries that the next command will be preceded by.
+    traces: Vec<DeliveryNote>,
     /// The attach in progress, if any.
     attaching: Option<AttachState>,
     /// When the queue's disk was last seen full. Publish timeouts start no earlier than this.
@@ -239,6 +245,8 @@ impl QueueClient {
             last_query: command::FIRST_QUERY,
             consumers: BTreeMap::new(),
             ahead: ahead::Ahead::default(),
+            keeps_history: spec.settings.keeps_history(),
+            traces: Vec::new(),
             attaching: None,
             disk_full_at: Timestamp(0),
             after_deletion: Vec::new(),
@@ -343,6 +351,7 @@ impl QueueClient {
         if self.is_unused() {
             self.push(now, QueueCommand::Hello, Waiter::None);
         }
+        self.submit_traces(now);
         self.end_ahead_before(now, &command);
         match &command {
             QueueCommand::Settle { ranges, .. } | QueueCommand::SettleFetched { ranges, .. } => {
@@ -702,6 +711,9 @@ impl QueueClient {
             QueueEvent::TakenBack { consumer } => self.ahead.on_taken_back(consumer),
             QueueEvent::Deliver { consumer, seq, redelivered, resent, message } => {
                 if let Some(channel) = self.accept_delivery(now, consumer, seq, resent, auto_acks) {
+                    if self.keeps_history {
+                        self.trace_delivery(consumer, seq, &message);
+                    }
                     let (queue, to) = (self.queue, Some(consumer));
                     let delivery =
                         Delivery { channel, consumer: to, queue, seq, redelivered, message };
@@ -854,7 +866,12 @@ impl QueueClient {
                 }
             }
             Reply::Recalling => self.retry(now, request),
-            Reply::GetOk { seq, .. } => {
+            Reply::GetOk { seq, ref message, .. } => {
+                if let (true, QueueCommand::Get { connection, .. }) =
+                    (self.keeps_history, &request.command)
+                {
+                    self.trace(None, Holder::Get { connection: Some(connection.0) }, seq, message);
+                }
                 // A caller that has stopped waiting will never settle the message.
                 if !request.reply_to.try_send(reply) {
                     self.requeue(now, None, seq);

@@ -20,6 +20,7 @@ use std::ops::{Range, RangeInclusive};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use client_api::request::{ChannelId, Flow, Unsettled};
 use model::id::{ConnectionId, ConsumerId, NodeId, Seq};
+use model::job::DeliveryNote;
 use model::message::Message;
 use model::sequencing::NodeBoot;
 use model::stream::OffsetCommand;
@@ -131,7 +132,8 @@ pub enum QueueCommand {
     Version(u8),
     /// Delay queues only: removes a message that is not due yet.
     CancelDelayed { seq: Seq },
-    /// Removes all but the newest `keep` keys from the deduplication window.
+    /// Removes all but the newest `keep` keys from the deduplication window, and the part of the history
+    /// that exceeds the memory of the rest.
     ForgetKeys { keep: u32 },
     /// Like `ConnectionLost`, for a connection of any node. Its deliveries do not count as failed.
     Evict { connection: ConnectionId },
@@ -146,6 +148,8 @@ pub enum QueueCommand {
     /// Ends `RunAhead`. The consumer has received only the inclusive ranges `seen`. Its node drops all
     /// deliveries to it until [`QueueEvent::TakenBack`](super::response::QueueEvent::TakenBack).
     TakeBack { consumer: ConsumerId, seen: Vec<(Seq, Seq)> },
+    /// Classic and quorum queues only, from cluster version 2: records facts about deliveries.
+    Notes(Vec<DeliveryNote>),
     /// Placeholder for a command that could not be decoded. It consumes its number and is rejected.
     /// Must remain the last variant, because serde does not count a skipped one when it decodes.
     #[serde(skip)]
@@ -226,22 +230,30 @@ pub struct PublishedMessage {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Admission {
     Normal,
-    /// Forwarded or shovelled from another queue. It is never dropped as a duplicate.
+    /// It may be returning to this queue, so it is never dropped as a duplicate.
     Moved,
     /// A queue with a backlog drops the message, which an MQTT session gets with QoS 0.
     Expendable,
     /// Like `Moved`, but a full queue refuses the message whatever its overflow mode. Sent from
     /// cluster version 2 on.
     MovedIfRoom,
+    /// Like `MovedIfRoom`, for a dead letter that returns to the front of its group.
+    Replayed,
 }
 
 impl Admission {
+    /// Whether a full queue refuses the message whatever its overflow mode.
+    pub fn needs_room(self) -> bool {
+        matches!(self, Self::MovedIfRoom | Self::Replayed)
+    }
+
     /// The command that adds `message` to a classic or quorum queue.
     pub fn command(self, message: NewMessage) -> CoreCommand {
         match self {
             Self::Normal | Self::Moved => CoreCommand::Enqueue(message),
             Self::Expendable => CoreCommand::EnqueueExpendable(message),
             Self::MovedIfRoom => CoreCommand::EnqueueIfRoom(message),
+            Self::Replayed => CoreCommand::EnqueueReplayed(message),
         }
     }
 }

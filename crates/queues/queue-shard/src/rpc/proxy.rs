@@ -94,6 +94,7 @@ impl QueueProxy {
     /// Replaces the queue's settings and placement.
     pub fn configure(&mut self, spec: QueueSpec) {
         self.client.set_failover(Failover::for_placement(&spec.placement));
+        self.client.keeps_history = spec.settings.keeps_history();
         self.spec = spec;
     }
 

@@ -12,6 +12,7 @@ use model::version::V2;
 use crate::command::{self, Enqueue, InternalEvent, QueueOp, ShardEvent};
 use crate::context::ShardContext;
 use crate::queue_type::{Enqueued, Publisher, QueueType};
+use crate::returning;
 use crate::rpc::client::{PendingPublish, QueueClient, Waiter};
 use crate::rpc::command::{Admission, PublishedMessage, QueueCommand};
 use crate::rpc::proxy::QueueProxy;
@@ -132,9 +133,17 @@ impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
         }
         let is_forwarded = enqueue.is_forwarded();
         let is_moved = publisher.connection.is_some_and(|it| it.policy().moves_messages);
+        let is_old = || cx.cluster.cluster_version() < V2;
+        let may_return = || match proxy.spec.settings.deduplication() {
+            Some(settings) if !(is_forwarded && is_old()) => {
+                let message = enqueue.content.message();
+                returning::may_return(message, is_forwarded, &proxy.spec.name, settings)
+            }
+            _ => is_forwarded,
+        };
         let admission = match enqueue.admission {
-            Admission::Normal if is_forwarded || is_moved => Admission::Moved,
-            Admission::MovedIfRoom if cx.cluster.cluster_version() < V2 => Admission::Moved,
+            Admission::Normal if is_moved || may_return() => Admission::Moved,
+            admission if admission.needs_room() && is_old() => Admission::Moved,
             admission => admission,
         };
         let Enqueue {

@@ -363,6 +363,10 @@ export interface DrainReport {
 
 export type Encoding = "auto" | "base64";
 
+export interface EndedWaits {
+  count: number;
+}
+
 export interface ErrorBody {
   detail?: string | null;
   error?: string | null;
@@ -492,6 +496,7 @@ export interface FoundMessage {
   due_at?: number;
   holder?: MessageHolder;
   id: string;
+  last_error?: string;
   message_id?: string;
   reason?: string;
   routing_key: string;
@@ -506,6 +511,10 @@ export type GetMode = "ack_requeue_true" | "ack_requeue_false" | "reject_requeue
 export interface GlobalParameter {
   name: string;
   value: unknown;
+}
+
+export interface GroupName {
+  group: string;
 }
 
 export interface GrowRequest {
@@ -688,6 +697,7 @@ export interface MessageGroup {
   oldest_age_ms?: number | null;
   oldest_id: string;
   parked_id?: string | null;
+  paused: boolean;
 }
 
 export interface MessageGroups {
@@ -800,8 +810,10 @@ export interface NewMessage {
 
 export interface NewMove {
   destination?: string | null;
+  group?: string | null;
   ids?: Array<string> | null;
   limit?: number | null;
+  reason?: string | null;
   replay?: boolean;
   source: string;
 }
@@ -960,6 +972,7 @@ export interface PendingMessage {
   due: number;
   id: string;
   message_id?: string | null;
+  overdue: boolean;
   payload_bytes: number;
   routing_key: string;
 }
@@ -1164,6 +1177,7 @@ export interface Queue {
   operator_policy?: string | null;
   owner_pid_details?: ConnectionReference;
   paused?: boolean;
+  paused_groups?: number;
   policy?: string | null;
   readers?: Record<string, number>;
   segments?: number;
@@ -1230,6 +1244,13 @@ export interface QueueResult {
 export interface QueueSelection {
   queue_pattern?: string | null;
   vhost_pattern?: string | null;
+}
+
+export interface QueueSetting {
+  name: string;
+  overruled: Array<string>;
+  source: string;
+  value: string;
 }
 
 export interface QueueToReconcile {
@@ -1437,6 +1458,7 @@ export interface SearchStep {
   next?: string | null;
   not_covered: Array<string>;
   progress: SearchProgress;
+  settled: Array<SettledMessage>;
   skipped_queues: Record<string, Array<string>>;
   unreachable_nodes: Array<string>;
 }
@@ -1447,6 +1469,19 @@ export interface SequenceChange {
   from?: number | null;
   risks: Array<string>;
   to: number;
+}
+
+export interface SettledMessage {
+  correlation_id?: string | null;
+  delivery_count: number;
+  holder: MessageHolder;
+  id: string;
+  last_error?: string | null;
+  message_id?: string | null;
+  outcome: string;
+  routing_key: string;
+  settled_at: number;
+  source: string;
 }
 
 export interface Shovel {
@@ -1667,4 +1702,10 @@ export interface VhostSettings {
 export interface WaitingCopy {
   node: string;
   reason: string;
+}
+
+export interface WaitingSelection {
+  all?: boolean | null;
+  group?: string | null;
+  ids?: Array<string> | null;
 }

@@ -52,9 +52,10 @@ async fn retry(cx: RequestContext) -> ApiResult {
     resolve(&cx, ParkedAction::Retry).await
 }
 
-/// Deletes parked messages, so that their groups continue without them.
+/// Removes parked messages, so that their groups continue without them.
 ///
-/// Requires read permission on the queue. Fails with 400 for a queue without groups.
+/// They are dead-lettered if the queue has a dead letter exchange, and otherwise deleted. Requires read
+/// permission on the queue. Fails with 400 for a queue without groups.
 #[utoipa::path(post, path = "/queues/{vhost}/{name}/parked/skip",
     request_body = ParkedSelection, responses((status = 200, body = ParkedResult)))]
 async fn skip(cx: RequestContext) -> ApiResult {
@@ -65,6 +66,9 @@ async fn skip(cx: RequestContext) -> ApiResult {
 pub(in crate::api) async fn skipped(cx: &RequestContext, queue: &Queue) -> ApiResult<Vec<Seq>> {
     let (_, mut seqs) = select(cx, queue, ParkedAction::Skip).await?;
     let parked = list(cx, queue, GroupSelection::Parked).await?;
+    if cx.state.effective_queue(queue).dead_letter_exchange.is_some() {
+        seqs.clear();
+    }
     seqs.retain(|seq| parked.len() == GroupList::MAX_GROUPS || parked.contains(seq));
     Ok(seqs)
 }

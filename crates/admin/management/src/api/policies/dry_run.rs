@@ -14,6 +14,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::api::context::RequestContext;
+use crate::api::queues::settings::overruled_policy_keys;
 use crate::api::scheduling;
 use crate::clock::now_ms;
 use crate::http::error::{ApiError, ApiResult};
@@ -59,8 +60,8 @@ struct PolicyEffect {
     may_lose_more: bool,
     /// The effective retries, delivery limits and group settings that would change, as text.
     changes: Vec<String>,
-    /// The effects of a changed group key on priorities and on existing messages, and of a skipped
-    /// dead letter exchange.
+    /// The effects of a changed group key on priorities and on existing messages, the keys that have no
+    /// effect, and a skipped dead letter exchange.
     warnings: Vec<String>,
 }
 
@@ -141,6 +142,9 @@ async fn dry_run(cx: &RequestContext, is_operator: bool) -> ApiResult {
         (effect.dropped, effect.may_lose_more) = loss(&old, &new, stats, now_ms());
         effect.changes = scheduling::changes(&old, &new);
         effect.warnings = scheduling::warnings(&old, &new, stats);
+        if effect.result == PolicyResult::Applies && !is_operator {
+            effect.warnings.extend(overruled_policy_keys(&after, queue, &new));
+        }
         effect.warnings.extend(sets_aside(&new).then(|| SETS_ASIDE.to_owned()));
         objects.push(effect);
     }

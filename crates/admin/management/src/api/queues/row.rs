@@ -97,6 +97,8 @@ response! {
             has_mirrors(queue).then_some(&placement.synchronised[..]),
         /// Whether deliveries are paused. Absent for a stream.
         paused: bool = queue.kind.capabilities().destructive_reads.then_some(queue.is_paused),
+        /// The number of paused message groups. Absent if there are none.
+        paused_groups: usize = Some(queue.paused_groups.len()).filter(|count| *count > 0),
         /// The effective limit, or `unlimited`. A classic queue reports it only with a retry
         /// multiplier.
         delivery_limit: NumberOrText = (queue.kind.capabilities().default_delivery_limit

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use admin_api::delayed::{DelayedMessage, DelayedPage, DelayedQuery};
 use metadata::refusal::Refusal;
 use model::cursor::DelayedPosition;
-use model::id::QueueId;
+use model::id::{QueueId, Seq};
 
 use super::FakeNode;
 
@@ -24,6 +24,7 @@ impl FakeNode {
                 message_id: None,
                 delay_id: Some(format!("job-{}", position.id)),
                 body_bytes: 3,
+                is_overdue: false,
             };
             let messages: Vec<_> = rest.by_ref().take(query.max_messages).map(message).collect();
             let next = rest.next().and(messages.last()).map(|last| last.position);
@@ -37,6 +38,14 @@ impl FakeNode {
             let before = pending.len();
             pending.retain(|position| id.is_some_and(|id| id != position.id));
             (before - pending.len()) as u64
+        })
+    }
+
+    /// Removes the messages `seqs`, or all messages, and returns them.
+    pub(super) fn end_delayed(&self, queue: QueueId, seqs: &[Seq]) -> Result<Vec<Seq>, Refusal> {
+        self.with_delayed(queue, |pending| {
+            let ended = pending.extract_if(.., |it| seqs.is_empty() || seqs.contains(&Seq(it.id)));
+            ended.map(|position| Seq(position.id)).collect()
         })
     }
 

@@ -63,6 +63,7 @@ impl FakeNode {
                 due_at: None,
                 blocked_since: (oldest == Seq(1)).then_some(Timestamp(1200)),
                 parked: (oldest == Seq(3)).then_some(oldest),
+                is_paused: false,
             },
             key: Some(GroupKey { bytes, is_truncated: false }),
             arrived_at: Some(Timestamp(1000)),

@@ -123,7 +123,10 @@ fn returning_messages_are_not_duplicates() {
     let restored = Some(queue_core::command::RestoredState::default());
     let commands = [
         keyed("a"),
-        publish_with_headers(&[("id", "a"), ("x-death", "")]),
+        QueueCommand::Publish(PublishedMessage {
+            admission: Admission::Replayed,
+            ..original.clone()
+        }),
         QueueCommand::Publish(PublishedMessage { admission: Admission::Moved, ..original.clone() }),
         QueueCommand::Publish(PublishedMessage {
             admission: Admission::MovedIfRoom,
@@ -133,6 +136,35 @@ fn returning_messages_are_not_duplicates() {
     ];
     fixture.apply_next(A, &commands);
     assert_eq!(fixture.machine.queue().unwrap().ready_count(), 5);
+}
+
+#[test]
+fn a_death_header_exempts_a_message_only_in_cluster_version_1() {
+    for (version, count) in [(INITIAL, 2), (LATEST, 1)] {
+        let mut fixture = Fixture::with_settings(&settings(Some((9, None))));
+        fixture.machine.version = version;
+        fixture.apply_next(A, &[keyed("a"), publish_with_headers(&[("id", "a"), ("x-death", "")])]);
+        assert_eq!(fixture.machine.queue().unwrap().ready_count(), count);
+    }
+}
+
+#[test]
+fn delayed_messages_are_exempt_while_the_window_has_keys_from_before_the_upgrade() {
+    let mut fixture = Fixture::with_settings(&settings(Some((3, None))));
+    let arrives = |fixture: &mut Fixture, key| {
+        let QueueCommand::Publish(it) = keyed(key) else { unreachable!() };
+        let before = fixture.machine.queue().unwrap().ready_count();
+        fixture
+            .apply_next(A, &[QueueCommand::Publish(PublishedMessage { is_forwarded: true, ..it })]);
+        fixture.machine.queue().unwrap().ready_count() > before
+    };
+    fixture.machine.version = INITIAL;
+    assert_eq!(fixture.enqueued("a"), "a");
+    fixture.apply_internal(QueueCommand::Version(LATEST));
+    fixture.reload();
+    assert!(arrives(&mut fixture, "a"));
+    assert_eq!(fixture.enqueued("abcd"), "bcd");
+    assert!(!arrives(&mut fixture, "d"));
 }
 
 #[test]

@@ -53,7 +53,7 @@ fn messages_fall_due_in_order_and_only_at_a_tick() {
     assert_eq!(fixture.browse(PENDING), [2, 1, 3]);
     assert!(fixture.tick(13).is_empty());
     assert_eq!(fixture.tick(40), [2, 1]);
-    assert_eq!((fixture.browse(PENDING), fixture.browse(ALL)), (vec![3], vec![1, 2, 3]));
+    assert_eq!((fixture.browse(PENDING), fixture.browse(ALL)), (vec![2, 1, 3], vec![1, 2, 3]));
     fixture.apply_internal(forwarded(&[2, 3], &[]));
     assert_eq!(fixture.browse(ALL), [1, 3]);
     assert_eq!(fixture.machine.store().letters(), [(Seq(1), Cause::Due)]);
@@ -69,6 +69,14 @@ fn only_a_pending_message_can_be_cancelled_or_replaced() {
     assert_eq!(replies(&outputs), ["DelayedCancelled(false)", "DelayedCancelled(true)"]);
     fixture.apply_next(A, &[schedule("50", "a"), cancel("a")]);
     assert_eq!((fixture.browse(ALL), fixture.machine.next_deadline()), (vec![1], None));
+}
+
+#[test]
+fn a_message_without_a_delay_replaces_a_pending_one_and_cannot_be_replaced() {
+    let mut fixture = Fixture::with_settings(&settings(None, None));
+    fixture.apply_next(A, &[schedule("500", "a"), schedule("0", "a"), schedule("500", "a")]);
+    assert_eq!(fixture.browse(ALL), [2, 3]);
+    assert_eq!(fixture.machine.store().letters(), [(Seq(2), Cause::Due)]);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use model::id::ConnectionId;
 use model::scheduling::{GroupBy, GroupMode, GroupRules, Grouping, Rate, RatePeriod, Scheduling};
-use model::settings::{DelayedRetry, RetryType};
+use model::settings::{DelayedRetry, Multiplier, RetryType};
 
 use super::*;
 
@@ -12,7 +12,7 @@ fn settings(by: GroupBy, mode: GroupMode, period: RatePeriod, is_paused: bool) -
         retry_type: RetryType::All,
         min: Millis(1000),
         max: Millis(60_000),
-        multiplier: Some(2),
+        multiplier: Multiplier::new(2.0),
         jitter_percent: 20,
     };
     let rules = GroupRules {

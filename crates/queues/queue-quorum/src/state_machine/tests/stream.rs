@@ -93,3 +93,19 @@ fn requests_for_other_types_get_a_reply() {
     let outputs = Fixture::with_settings(&settings(0)).apply_next(A, &commands);
     assert_eq!(replies(&outputs), ["Empty", "Empty", "Purged(0)"]);
 }
+
+#[test]
+fn one_standby_takes_over_when_the_active_consumer_is_lost() {
+    let mut fixture = Fixture::with_settings(&settings(0));
+    for (origin, id) in [(A, 1), (B, 2), (B, 3)] {
+        let QueueCommand::Consume(mut spec) = consume(origin, id, 1) else { unreachable!() };
+        spec.tag = "billing".into();
+        std::sync::Arc::make_mut(&mut spec.arguments)
+            .insert("x-single-active-consumer".into(), true.into());
+        fixture.apply_next(origin, &[QueueCommand::Consume(spec)]);
+    }
+    fixture.reload();
+    assert_eq!(fixture.machine.standbys(), [ConsumerId(2), ConsumerId(3)]);
+    fixture.apply_internal(QueueCommand::NodeLost { node: A.node });
+    assert_eq!(fixture.machine.standbys(), [ConsumerId(3)]);
+}

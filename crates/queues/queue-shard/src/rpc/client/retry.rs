@@ -80,7 +80,7 @@ pub(super) fn retry_policy(command: &QueueCommand) -> RetryPolicy {
         C::Detach { .. } | C::ConnectionLost { .. } | C::Evict { .. } => Fail,
         // Sent by the node itself.
         C::Hello | C::Attach { .. } | C::Noop | C::Progress(_) | C::ForgetKeys { .. } => Fail,
-        C::Skipped | C::RunAhead { .. } | C::TakeBack { .. } => Fail,
+        C::Skipped | C::RunAhead { .. } | C::TakeBack { .. } | C::Notes(_) => Fail,
         // Never submitted to a client.
         C::Configure(_) | C::Tick | C::Forwarded(_) | C::Version(_) => Fail,
         C::NodeRestarted { .. } | C::NodeLost { .. } | C::Invalid { .. } => Fail,
@@ -142,7 +142,7 @@ impl Duplicate {
             C::Hello | C::Noop | C::Progress(_) | C::ForgetKeys { .. } => Self::Silent,
             C::Configure(_) | C::Tick | C::Forwarded(_) | C::Version(_) => Self::Silent,
             C::NodeRestarted { .. } | C::NodeLost { .. } => Self::Silent,
-            C::RunAhead { .. } | C::TakeBack { .. } => Self::Silent,
+            C::RunAhead { .. } | C::TakeBack { .. } | C::Notes(_) => Self::Silent,
         }
     }
 }

@@ -4,6 +4,8 @@ use amq_protocol_types::{AMQPValue, FieldTable};
 use client_api::request::Outcome;
 use model::groups::ParkedAction;
 use model::id::QueueId;
+use model::job::Note;
+use model::scheduling::GroupId;
 use proptest::prelude::*;
 use queue_core::effect::DeadLetterReason;
 
@@ -17,6 +19,19 @@ fn table() -> FieldTable {
     let mut table = FieldTable::default();
     table.insert("x-priority".into(), AMQPValue::LongInt(3));
     table
+}
+
+fn job_commands() -> Vec<QueueCommand> {
+    let notes = [Note::Error("timeout".into()), Note::Working, Note::Trace(Bytes::from("trace"))];
+    let notes = notes.map(|note| DeliveryNote { holder: Some(ConsumerId(5)), seq: Seq(3), note });
+    let settle = |it| QueueCommand::Settle { ranges: vec![], outcome: Settlement::Client(it) };
+    let step = MoveStep::EndDelay(Some(GroupId(7)));
+    vec![
+        QueueCommand::Notes(notes.into()),
+        settle(Outcome::Reschedule { is_failure: true, delay_ms: Some(500) }),
+        settle(Outcome::GiveUp),
+        QueueCommand::Move(MoveCommand { connection: ConnectionId(2), step, seqs: vec![] }),
+    ]
 }
 
 fn sample_commands() -> Vec<QueueCommand> {
@@ -293,6 +308,7 @@ fn commands_match_golden() {
     commands.push(C::Delete(DeleteConditions { empty, ..DeleteConditions::default() }));
     commands.push(C::RunAhead { consumer: ConsumerId(5), count: 128 });
     commands.push(C::TakeBack { consumer: ConsumerId(5), seen: vec![(Seq(3), Seq(4))] });
+    commands.extend(job_commands());
     // `Invalid` has no encoding of its own.
     golden::assert_covers! { commands;
         C::Publish(..), C::Settle { .. }, C::Sent { .. }, C::Limit { .. }, C::Grant { .. },
@@ -301,7 +317,7 @@ fn commands_match_golden() {
         C::Attach { .. }, C::Configure(..), C::Tick, C::NodeRestarted { .. }, C::NodeLost { .. },
         C::Forwarded(..), C::Version(..), C::Move(..), C::Progress(..), C::Offsets(..),
         C::ForgetKeys { .. }, C::CancelDelayed { .. }, C::Evict { .. }, C::Noop | C::Invalid { .. },
-        C::SettleFetched { .. }, C::Skipped, C::RunAhead { .. }, C::TakeBack { .. },
+        C::SettleFetched { .. }, C::Skipped, C::RunAhead { .. }, C::TakeBack { .. }, C::Notes(..),
     };
     golden::assert_values("queue-commands", &commands, codec::encode, |bytes| {
         C::decode(bytes).unwrap()

@@ -1,0 +1,97 @@
+//! Recognises a message that returns to a deduplicating queue. The queue remembers its key, but it may
+//! be the only copy, so it must not be dropped as a duplicate.
+
+use message::group::group_id;
+use message::properties::MessageExt as _;
+use message::table::{self, Value};
+use model::message::Message;
+use model::settings::Deduplication;
+
+use crate::dead_letter;
+
+/// Stands for a queue and a key. A worker that passes on its input's headers under another key, or to
+/// another queue, therefore publishes a new message.
+const MARK_HEADER: &str = "x-deduplication-mark";
+
+/// A string, because some clients would round a 64-bit integer.
+fn mark_of(message: &Message, queue: &str, settings: &Deduplication) -> Option<String> {
+    let key = message.header(&settings.header)?.as_key()?;
+    Some(format!("{:016x}", group_id(&[queue.as_bytes(), b"\0", &key].concat()).0))
+}
+
+/// Marks a message that leaves `queue`, if that deduplicates, so that it can return.
+#[inline]
+pub fn mark(message: Message, queue: &str, settings: Option<&Deduplication>) -> Message {
+    let Some(mark) = settings.and_then(|it| mark_of(&message, queue, it)) else { return message };
+    message.edit_headers(|it| table::set(it, MARK_HEADER, Value::string(mark.as_bytes())))
+}
+
+/// Whether `message` may have been in `queue`. It `is_forwarded` if it is a dead letter or was delayed.
+pub(crate) fn may_return(
+    message: &Message,
+    is_forwarded: bool,
+    queue: &str,
+    settings: &Deduplication,
+) -> bool {
+    let found = message.header(MARK_HEADER).and_then(|value| value.as_string());
+    found.is_some_and(|it| mark_of(message, queue, settings).is_some_and(|own| own.as_bytes() == it))
+        || dead_letter::has_died_in(message, queue)
+        // A move takes a dead letter out of a queue without a trace of that queue.
+        || (is_forwarded && message.is_dead_lettered() && !dead_letter::has_only_waited(message))
+}
+
+#[cfg(test)]
+mod tests {
+    use message::properties::Properties;
+    use queue_core::effect::DeadLetterReason;
+
+    use super::*;
+    use crate::dead_letter::{DeathInfo, build_dead_letter, replay};
+
+    fn settings() -> Deduplication {
+        Deduplication { header: "key".into(), window: None }
+    }
+
+    fn with_key(message: &Message, key: &str) -> Message {
+        message.edit_headers(|it| table::set(it, "key", Value::string(key.as_bytes())))
+    }
+
+    fn fresh() -> Message {
+        with_key(&Message::from_parts("", "q", &Properties::default().encode(), b"body"), "k")
+    }
+
+    fn died(message: &Message, queue: &str, reason: DeadLetterReason) -> Message {
+        let death = DeathInfo { queue, reason, time: 0, routing_key: None };
+        build_dead_letter(message, "", death).message
+    }
+
+    fn returns(message: &Message, is_forwarded: bool) -> bool {
+        may_return(message, is_forwarded, "q", &settings())
+    }
+
+    #[test]
+    fn a_delivery_returns_only_to_its_queue_and_under_its_key() {
+        let delivered = mark(fresh(), "q", Some(&settings()));
+        assert!(returns(&delivered, false) && returns(&delivered, true));
+        assert!(!returns(&with_key(&delivered, "other"), false));
+        assert!(!returns(&mark(fresh(), "upstream", Some(&settings())), false));
+        assert!(!returns(&fresh(), false) && !returns(&fresh(), true));
+    }
+
+    #[test]
+    fn deaths_elsewhere_do_not_exempt_a_publish() {
+        assert!(returns(&died(&fresh(), "q", DeadLetterReason::Rejected), false));
+        assert!(!returns(&died(&fresh(), "upstream", DeadLetterReason::Rejected), false));
+    }
+
+    #[test]
+    fn a_dead_letter_is_new_only_if_it_has_waited_once_in_other_queues() {
+        let delayed = died(&fresh(), "wait", DeadLetterReason::Expired);
+        assert!(!returns(&delayed, true));
+        let replayed = replay::moved_copy(&delayed, None);
+        for queue in ["wait", "other"] {
+            assert!(returns(&died(&replayed, queue, DeadLetterReason::Expired), true), "{queue}");
+        }
+        assert!(returns(&died(&fresh(), "work", DeadLetterReason::Rejected), true));
+    }
+}
