@@ -58,3 +58,53 @@ test("retry and skip the messages of parked groups", async ({ ui, page, amqp }) 
   await expect(ui.main).toContainText("No parked groups");
   expect((await amqp.checkQueue("parking")).messageCount).toBe(3);
 });
+
+test("change a queue, pause and retry a group, and find a settled job", async ({
+  ui,
+  page,
+  amqp,
+}) => {
+  await amqp.assertQueue("hooks", {
+    arguments: { ...QUORUM.arguments, "x-group-by": "header:tenant", "x-max-unacked": 5 },
+  });
+  await ui.logIn();
+  await ui.open("queues/%2F/hooks?tab=settings");
+  await ui.click("Change settings");
+  await ui.click("max-unacked", ui.dialog);
+  await ui.click("history-length", ui.dialog);
+  await ui.submit("Change", { "Overrides 1 value": "none", "Overrides 2 value": "100" });
+  await expect(ui.rows("settings").filter({ hasText: "max-unacked" })).toHaveText(
+    /none.*override.*argument: 5/,
+  );
+  await ui.audit();
+
+  amqp.sendToQueue("hooks", Buffer.from("job"), {
+    messageId: "hook-1",
+    headers: { tenant: HOSTILE },
+  });
+  await amqp.waitForConfirms();
+  const job = await amqp.get("hooks");
+  const headers = { "x-delivery-tag": job && job.fields.deliveryTag, "x-delay": 3_600_000 };
+  amqp.publish("amq.jobs", "retry", Buffer.from(HOSTILE), { headers });
+  await amqp.waitForConfirms();
+  await amqp.checkQueue("hooks");
+  await ui.open("queues/%2F/hooks?tab=groups");
+  await ui.click("Pause", ui.rows("groups"));
+  await ui.submit("Pause");
+  await ui.click("Retry now", ui.rows("groups"));
+  await ui.submit("Retry now");
+  await expect(page.getByText("Ended the wait of 1 message")).toBeVisible();
+  expect(await amqp.get("hooks")).toBe(false);
+  await ui.audit();
+  await ui.click("Resume", ui.rows("groups"));
+  await ui.submit("Resume");
+  const retried = await amqp.get("hooks");
+  if (retried) amqp.ack(retried);
+  await amqp.checkQueue("hooks");
+
+  await ui.open("find?term=hook-1");
+  await expect(page.getByRole("article", { name: "Settled message" })).toContainText(
+    /Acknowledged in queue hooks.*Last error.*onerror.*guest/,
+  );
+  await ui.audit();
+});

@@ -1,8 +1,15 @@
 import { useEffect, useRef, useState } from "preact/hooks";
 import { ApiError, request } from "../api/client";
-import type { DiscardGroup, FoundMessage, SearchProgress, SearchStep } from "../api/types";
+import type {
+  DiscardGroup,
+  FoundMessage,
+  SearchProgress,
+  SearchStep,
+  SettledMessage,
+} from "../api/types";
 import { count, dateTime, plural, visible } from "../lib/format";
 import { href, navigate, path, route, withQuery, type Query } from "../lib/router";
+import { exitLabel } from "../parts/balances";
 import { DiscardTable } from "../parts/discards";
 import { ExchangeLink, exchangePath, QueueLink, queuePath } from "../parts/links";
 import { HOLDERS } from "../parts/Unacknowledged";
@@ -29,7 +36,8 @@ const WAITS = new Map([
   ["paused", "the queue is paused. Resume it to deliver the message"],
   ["rate", "the queue has reached its delivery rate"],
   ["max_unacked", "the queue has reached its maximum of unacknowledged messages"],
-  ["groups", "its message group is busy with earlier messages or has reached its rate"],
+  ["groups", "its message group is paused, parked, busy with earlier messages or at its rate"],
+  ["backlog", "the queue first finishes the messages that it had before it became ordered"],
   ["retries", "so many messages wait for a retry that the queue delivers only those"],
 ]);
 
@@ -46,7 +54,7 @@ export function Find() {
   return (
     <Page
       title="Find a message"
-      subtitle="Searches queues, streams, delayed exchanges and recent discards. No message is changed."
+      subtitle="Searches queues, their histories, streams, delayed exchanges and recent discards. No message is changed."
     >
       <FindForm key={key} initial={{ term, field, header }} onSubmit={() => setRun(run + 1)} />
       {term && <Search key={`${key} ${run} ${vhost}`} vhost={vhost} query={query} />}
@@ -115,6 +123,7 @@ export function FindForm({
 interface Results {
   vhost: string;
   items: FoundMessage[];
+  settled: SettledMessage[];
   discards: DiscardGroup[];
   /** The queues that could not be searched, by reason. */
   skipped: Map<string, string[]>;
@@ -141,13 +150,14 @@ function useSearch(vhost: string, query: Query) {
         const step = await get<SearchStep>(url);
         if (signal.aborted) return 0;
         result.items.push(...step.items);
+        result.settled.push(...step.settled);
         result.discards.push(...step.discards);
         for (const [reason, names] of Object.entries(step.skipped_queues))
           result.skipped.set(reason, (result.skipped.get(reason) ?? []).concat(names));
         result.gaps.push(...step.not_covered);
         result.progress = step.progress;
         result.next = step.next ?? null;
-        return step.items.length;
+        return step.items.length + step.settled.length;
       } catch (error) {
         if (!(error instanceof ApiError && (error.status === 404 || error.isForbidden)))
           throw error;
@@ -159,7 +169,14 @@ function useSearch(vhost: string, query: Query) {
     const search = async () => {
       results.current ??= (
         vhost ? [{ name: vhost }] : await get<{ name: string }[]>("vhosts?columns=name")
-      ).map(({ name }) => ({ vhost: name, items: [], discards: [], skipped: new Map(), gaps: [] }));
+      ).map(({ name }) => ({
+        vhost: name,
+        items: [],
+        settled: [],
+        discards: [],
+        skipped: new Map(),
+        gaps: [],
+      }));
       const pending = results.current.filter(({ next }) => next !== null);
       for (let found = 0; pending.length > 0 && found < MAX_MATCHES && !signal.aborted;) {
         const result = pending.shift()!;
@@ -186,6 +203,7 @@ function Search({ vhost, query }: { vhost: string; query: Query }) {
     all.reduce((total, result) => total + (value(result) ?? 0), 0);
   const total = (name: keyof SearchProgress) => sum(({ progress }) => progress?.[name]);
   const stored = sum(({ items }) => items.length);
+  const settled = sum(({ settled }) => settled.length);
   const discarded = sum(({ discards }) => discards.flatMap(({ messages }) => messages).length);
   const skipped = sum(({ skipped }) => [...skipped.values()].flat().length);
   const searched = total("messages_searched");
@@ -206,7 +224,7 @@ function Search({ vhost, query }: { vhost: string; query: Query }) {
             {isComplete ? "Finished." : isRunning ? "Searching…" : "Stopped."} Searched{" "}
             {count(Math.max(0, total("queues_done") - skipped))} of{" "}
             {plural(total("queues"), "queue")} and {count(searched)} of{" "}
-            {plural(messages, "message")}, and found {count(stored + discarded)}.
+            {plural(messages, "message")}, and found {count(stored + settled + discarded)}.
           </Meter>
         </span>
         {!isComplete && (
@@ -216,7 +234,7 @@ function Search({ vhost, query }: { vhost: string; query: Query }) {
         )}
       </div>
       {error && <Notice tone="bad">The search failed. {visible(error)}</Notice>}
-      {isComplete && stored + discarded === 0 && (
+      {isComplete && stored + settled + discarded === 0 && (
         <Empty title="No message found">
           {places.length > 0 && <strong>It may be {places.join(", or ")}. </strong>}
           {places.length > 0 ? "Otherwise it" : "It"} may have been consumed and acknowledged, or
@@ -238,6 +256,15 @@ function Search({ vhost, query }: { vhost: string; query: Query }) {
           {all.flatMap(({ vhost, items }) =>
             items.map((message) => (
               <Stored vhost={vhost} message={message} showsVhost={showsVhost} />
+            )),
+          )}
+        </Section>
+      )}
+      {settled > 0 && (
+        <Section title="Delivered and settled">
+          {all.flatMap(({ vhost, settled }) =>
+            settled.map((message) => (
+              <Settled vhost={vhost} message={message} showsVhost={showsVhost} />
             )),
           )}
         </Section>
@@ -320,7 +347,7 @@ function explain(message: FoundMessage): [string, string] {
 }
 
 function Stored({ vhost, showsVhost, message }: Place & { message: FoundMessage }) {
-  const { source_type, source: name, holder, death_queue } = message;
+  const { source_type, source: name, death_queue } = message;
   const [heading, explanation] = explain(message);
   const link =
     source_type === "exchange"
@@ -330,8 +357,6 @@ function Stored({ vhost, showsVhost, message }: Place & { message: FoundMessage 
           cursor: message.id,
           message: message.id,
         });
-  const optional = (text?: string | null, to?: string) => !!text && <Name of={text} to={to} />;
-  const connection = holder?.connection_name;
   return (
     <article class="card padded message" aria-label="Stored message">
       <header>
@@ -355,18 +380,55 @@ function Stored({ vhost, showsVhost, message }: Place & { message: FoundMessage 
         </p>
       )}
       <p>{explanation}</p>
-      <Facts
-        of={{
-          "Message ID": optional(message.message_id),
-          "Correlation ID": optional(message.correlation_id),
-          "Routing key": <Name of={message.routing_key} />,
-          Arrived: !!message.arrived_at && dateTime(message.arrived_at),
-          Consumer: optional(holder?.consumer_tag),
-          Connection: optional(connection, path`connections/${connection ?? ""}`),
-          User: optional(holder?.user),
-        }}
+      <Details
+        message={message}
+        times={{ Arrived: !!message.arrived_at && dateTime(message.arrived_at) }}
       />
     </article>
+  );
+}
+
+function Settled({ vhost, showsVhost, message }: Place & { message: SettledMessage }) {
+  return (
+    <article class="card padded message" aria-label="Settled message">
+      <header>
+        <h3>
+          {exitLabel(message.outcome)} in{" "}
+          <Source vhost={vhost} type="queue" name={message.source} />
+        </h3>
+        <Badges
+          of={[
+            showsVhost && `virtual host ${vhost}`,
+            message.delivery_count > 0 && plural(message.delivery_count, "failure"),
+          ]}
+        />
+      </header>
+      <Details message={message} times={{ Settled: dateTime(message.settled_at) }} />
+    </article>
+  );
+}
+
+function Details(props: {
+  message: FoundMessage | SettledMessage;
+  times: Record<string, string | false>;
+}) {
+  const { message, times } = props;
+  const { holder } = message;
+  const optional = (text?: string | null, to?: string) => !!text && <Name of={text} to={to} />;
+  const connection = holder?.connection_name;
+  return (
+    <Facts
+      of={{
+        "Message ID": optional(message.message_id),
+        "Correlation ID": optional(message.correlation_id),
+        "Routing key": <Name of={message.routing_key} />,
+        ...times,
+        "Last error": optional(message.last_error),
+        Consumer: optional(holder?.consumer_tag),
+        Connection: optional(connection, path`connections/${connection ?? ""}`),
+        User: optional(holder?.user),
+      }}
+    />
   );
 }
 

@@ -27,10 +27,12 @@ import { Messages } from "../parts/Messages";
 import { StartedMoves } from "../parts/moves";
 import { ObjectProblems } from "../parts/Problems";
 import { Publish } from "../parts/Publish";
+import { QueueSettings } from "../parts/QueueSettings";
 import { QueueState, QueueStateNotice } from "../parts/QueueState";
 import { DeliverySettings, WaitNotice } from "../parts/scheduling";
 import { Retention, StreamCounts, TrackedOffsets } from "../parts/streams";
 import { Unacknowledged } from "../parts/Unacknowledged";
+import { RetryNow } from "../parts/waiting";
 import { Action, FormDialog } from "../ui/dialog";
 import { Check } from "../ui/fields";
 import type { Values } from "../ui/Form";
@@ -64,6 +66,7 @@ export function QueuePage({ vhost, name }: Scoped) {
         !queue.delayed_exchange && (
           <>
             {queue.type !== "stream" && !queue.exclusive && !isStore && <Pause queue={queue} />}
+            {!!queue.messages_delayed && <RetryNow queue={queue} />}
             {queue.type !== "stream" && <Purge queue={queue} />}
             {!isSetAsideStore(queue) && <Delete queue={queue} />}
             {!isStore && <Publish exchange={{ vhost, name: "" }} routingKey={name} />}
@@ -118,6 +121,12 @@ function clientTabs(queue: Queue): (Tab | false)[] {
       content: <Unacknowledged queue={queue} />,
     },
     !isStream && { id: "get", label: "Get messages", content: <GetMessages queue={queue} /> },
+    !isStream &&
+      !queue.exclusive && {
+        id: "settings",
+        label: "Settings",
+        content: <QueueSettings queue={queue} />,
+      },
     {
       id: "consumers",
       label: "Consumers",

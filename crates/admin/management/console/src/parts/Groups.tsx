@@ -1,4 +1,5 @@
 import { useResource } from "../api/resource";
+import { can } from "../api/session";
 import type { MessageGroup, Queue } from "../api/types";
 import { age, count, dateTime, duration } from "../lib/format";
 import { path, setParams, useParam, withQuery } from "../lib/router";
@@ -12,6 +13,7 @@ import { queuePath } from "./links";
 import { ConfirmRemoval } from "./loss";
 import { ParkedActions, ParkedNotice } from "./parked";
 import { HOLDERS } from "./Unacknowledged";
+import { PausedGroups, PauseGroup, RetryNow } from "./waiting";
 
 /** Lists message groups. It is not polled, because the broker reads a message for each key. */
 export function Groups({ queue }: { queue: Queue }) {
@@ -24,6 +26,7 @@ export function Groups({ queue }: { queue: Queue }) {
   return (
     <>
       <ParkedNotice queue={queue} />
+      <PausedGroups queue={queue} />
       <form
         key={`${show}:${key}`}
         class="search"
@@ -96,6 +99,7 @@ export function Groups({ queue }: { queue: Queue }) {
                       <Key group={group} />
                     </ParkedActions>
                   )}
+                  <KeyActions queue={queue} group={group} />
                   <Purge queue={queue} group={group} />
                 </>
               )),
@@ -117,8 +121,20 @@ function Key({ group }: { group: MessageGroup }) {
           group.key === null && "hash of the key",
           group.key_encoding === "base64" && "base64",
           group.key_truncated && "truncated",
+          group.paused && "paused",
         ]}
       />
+    </>
+  );
+}
+
+/** The actions that need the whole key as text. */
+function KeyActions({ queue, group }: { queue: Queue; group: MessageGroup }) {
+  if (group.key == null || group.key_truncated || group.key_encoding === "base64") return null;
+  return (
+    <>
+      {!!group.due_at && <RetryNow queue={queue} group={group.key} />}
+      {can("policymaker") && <PauseGroup queue={queue} group={group.key} isPaused={group.paused} />}
     </>
   );
 }

@@ -41,6 +41,8 @@ function exitTerm([exit, value]: [string, number]): Term {
   return { label, value, tone: exit === "acknowledged" ? "good" : "idle" };
 }
 
+export const exitLabel = (exit: string) => exitTerm([exit, 0]).label;
+
 /** Shows the first term of each side, and the others unless they are zero. */
 function Equation({ left, right }: { left: Term[]; right: Term[] }) {
   const side = (terms: Term[], firstOperator: string) =>

@@ -9,10 +9,11 @@ import { DataTable, Disclosure, numeric, rowActions } from "../ui/DataTable";
 import { Confirm } from "../ui/dialog";
 import { Section, Stats } from "../ui/layout";
 import { AsOf, Loaded } from "../ui/Loaded";
-import { Name } from "../ui/text";
+import { Badges, Name } from "../ui/text";
 import { exchangePath } from "./links";
 import { ConfirmRemoval } from "./loss";
 import { MessageView } from "./MessageView";
+import { EndWait } from "./waiting";
 
 export const DELAYED_TYPE = "x-delayed-message";
 
@@ -31,8 +32,17 @@ export function PendingMessages({ exchange }: { exchange: Exchange }) {
     withQuery(delayedPath(exchange), { cursor: paging.cursor }),
     { poll: false },
   );
+  const deliverNow = `${exchangePath(exchange)}/deliver-now`;
+  const actions = (
+    <>
+      <EndWait label="Deliver all now" url={deliverNow} selection={{ all: true }}>
+        All pending messages are routed at once, however long their delays.
+      </EndWait>
+      <Purge exchange={exchange} />
+    </>
+  );
   return (
-    <Section title="Pending messages" actions={<Purge exchange={exchange} />}>
+    <Section title="Pending messages" actions={actions}>
       {linked && <Expanded exchange={exchange} id={linked} />}
       <Loaded from={page}>
         {({ items, next, token }) => (
@@ -58,12 +68,28 @@ export function PendingMessages({ exchange }: { exchange: Exchange }) {
                   ),
                 },
                 { title: "Due", cell: (row) => dateTime(row.due) },
-                numeric("Remaining", (row) => duration(row.due - Date.now())),
+                numeric("Remaining", (row) =>
+                  row.overdue ? <Badges of={["overdue"]} /> : duration(row.due - Date.now()),
+                ),
                 { title: "Routing key", cell: (row) => <Name of={row.routing_key} /> },
                 { title: "Message ID", cell: (row) => <Name of={row.message_id} /> },
                 { title: "Delay ID", cell: (row) => <Name of={row.delay_id} /> },
                 numeric("Size", (row) => bytes(row.payload_bytes)),
-                rowActions((row) => <Cancel exchange={exchange} message={row} token={token} />),
+                rowActions(
+                  (row) =>
+                    !row.overdue && (
+                      <>
+                        <EndWait
+                          label="Deliver now"
+                          url={withQuery(deliverNow, { shown: token })}
+                          selection={{ ids: [row.id] }}
+                        >
+                          Message {row.id}, due on {dateTime(row.due)}, is routed at once.
+                        </EndWait>
+                        <Cancel exchange={exchange} message={row} token={token} />
+                      </>
+                    ),
+                ),
               ]}
             />
             <CursorPager paging={paging} next={next} pending={page.pending}>

@@ -8,7 +8,7 @@ import { count, plural, visible } from "../lib/format";
 import { path, withQuery } from "../lib/router";
 import { Store } from "../lib/store";
 import { Action, FormDialog } from "../ui/dialog";
-import { Input, Options } from "../ui/fields";
+import { Input, Options, Row } from "../ui/fields";
 import type { Values } from "../ui/Form";
 import { IconButton } from "../ui/Icon";
 import { Notice } from "../ui/layout";
@@ -81,6 +81,8 @@ function MoveDialog({ queue, ids, token, replay = false, onStart }: StartProps) 
         destination: replay ? undefined : values.text("destination"),
         replay,
         ids: isAll ? undefined : ids,
+        group: values.text("group") || undefined,
+        reason: values.text("reason").trim() || undefined,
         limit: Number(values.text("limit")) || undefined,
       },
       isAll ? undefined : token,
@@ -106,13 +108,21 @@ function MoveDialog({ queue, ids, token, replay = false, onStart }: StartProps) 
       </p>
       {!replay && <Destination source={queue} />}
       {isAll && (
-        <Input
-          label="Limit"
-          name="limit"
-          type="number"
-          min={1}
-          hint="Optional. The oldest messages go first."
-        />
+        <Row>
+          <Input
+            label="Limit"
+            name="limit"
+            type="number"
+            min={1}
+            hint="Optional. The oldest messages go first."
+          />
+          <Input
+            label="Only this group"
+            name="group"
+            hint="Optional. The key of a message group."
+          />
+          <Input label="Only this reason" name="reason" hint="Optional, such as rejected." />
+        </Row>
       )}
       <Notice tone="idle">
         A message is removed only after its target has confirmed it, so a failure can duplicate

@@ -19,8 +19,8 @@ export function ParkedNotice({ queue }: { queue: Queue }) {
   if (!parked) return null;
   return (
     <Notice tone="warn">
-      {plural(parked, "group")} parked at the delivery limit. Retry or skip the first message of
-      each. <Retry queue={queue} label="Retry all" selection={{ all: true }} />
+      {plural(parked, "group")} parked. Retry or skip the first message of each.{" "}
+      <Retry queue={queue} label="Retry all" selection={{ all: true }} />
     </Notice>
   );
 }
@@ -41,7 +41,8 @@ export function ParkedActions(props: { queue: Queue; id: string; children: Compo
         onSubmit={(url) => resolve(url, { ids: [id] }, "skipped")}
       >
         <p>
-          The group {children} continues without the message {id}.
+          The group {children} continues without the message {id}, which is dead-lettered if the
+          queue has a dead letter exchange.
         </p>
       </ConfirmRemoval>
     </>

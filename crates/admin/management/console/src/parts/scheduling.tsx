@@ -18,7 +18,9 @@ function explainWait(queue: Queue) {
     case "max_unacked":
       return `the queue allows only ${plural(queue.max_unacked ?? 0, "unacknowledged message")}; acknowledge sooner or raise max-unacked`;
     case "groups":
-      return queue.message_groups && explainGroups(queue.message_groups);
+      return queue.message_groups && explainGroups(queue.message_groups, !!queue.paused_groups);
+    case "backlog":
+      return "the queue first finishes those that it had before it became ordered";
     case "retries":
       return `${count(queue.messages_delayed)} others wait for a retry; fix what makes them fail, and new messages follow`;
     case "consumers":
@@ -33,16 +35,18 @@ function explainWait(queue: Queue) {
   }
 }
 
-function explainGroups({ mode, concurrency, rate, parked }: MessageGroups) {
+function explainGroups({ mode, concurrency, rate, parked }: MessageGroups, hasPaused: boolean) {
   const isOrdered = mode === "ordered";
   const causes = [
     parked && "is parked",
+    hasPaused && "is paused",
     isOrdered && "is still processing an earlier message",
     !isOrdered && concurrency && `has reached its concurrency of ${concurrency}`,
     rate && `has reached its rate of ${rate}`,
   ];
   const remedies = [
     parked && "retry or skip the parked messages",
+    hasPaused && "resume the paused groups",
     concurrency && "finish messages sooner",
     isOrdered && "use more keys",
     !isOrdered && concurrency && "raise group-concurrency",

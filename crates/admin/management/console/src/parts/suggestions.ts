@@ -35,7 +35,7 @@ const DEDUPLICATION: Suggestion[] = [
   ["deduplication-header", "string", "Header that holds the key"],
 ];
 const DELIVERY: Suggestion[] = [
-  ["delivery-rate", "string", "Deliveries to all consumers, such as 100/s or 5/min"],
+  ["delivery-rate", "string", "Deliveries to all consumers, such as 100/s, 100/10s or 1000/d"],
   ["delivery-burst", "number", "Deliveries at once after an idle time"],
   ["max-unacked", "number", "Unacknowledged messages of all consumers"],
 ];
@@ -52,8 +52,10 @@ const groupSettings = (modes: string[]): Suggestion[] => [
   ["group-concurrency", "number", "Unacknowledged messages per group"],
   ["group-rate", "string", "Deliveries per group, such as 10/s"],
   ["group-burst", "number", "Deliveries at once per group"],
-  ["group-max-length", "number", "Ready messages per group"],
+  ["group-max-length", "number", "Waiting messages per group"],
+  ["group-on-dead-letter", "string", "What an ordered group does then", ["park", "continue"]],
 ];
+const HISTORY: Suggestion = ["history-length", "number", "Settled messages to remember"];
 const JOURNAL: Suggestion = ["x-journal", "string", "Name of a journal or journal pair"];
 const ALTERNATE_EXCHANGE: Suggestion = [
   "alternate-exchange",
@@ -64,7 +66,7 @@ const ALTERNATE_EXCHANGE: Suggestion = [
 const asArgument = ([key, ...rest]: Suggestion): Suggestion => [`x-${key}`, ...rest];
 
 const COMMON: Suggestion[] = [
-  ...[...QUEUE_SETTINGS, ...DELIVERY, ...RETRIES].map(asArgument),
+  ...[...QUEUE_SETTINGS, ...DELIVERY, ...RETRIES, HISTORY].map(asArgument),
   ["x-single-active-consumer", "boolean", "One consumer at a time"],
 ];
 
@@ -112,6 +114,7 @@ export const POLICY_KEYS = [
   ...DELIVERY,
   ...RETRIES,
   ...groupSettings(["fair"]),
+  HISTORY,
   TARGET_SIZE,
   MAX_AGE,
   SHORTAGE_ACTION,
@@ -127,6 +130,16 @@ export const OPERATOR_POLICY_KEYS = [
   MAX_AGE,
   SHORTAGE_ACTION,
 ];
+
+/** The settings that can be changed in a running queue. All are text, because each can be `none`. */
+export const changeableKeys = (hasGroups: boolean) =>
+  [
+    ...DELIVERY,
+    ...[...QUEUE_SETTINGS, ...QUORUM_SETTINGS].filter(([key]) => /length|timeout|limit/.test(key)),
+    ...RETRIES,
+    ...(hasGroups ? groupSettings(["ordered", "fair"]) : []),
+    HISTORY,
+  ].map(([key, , ...rest]): Suggestion => [key, "string", ...rest]);
 
 export const DELAY_HEADERS: Suggestion[] = [
   ["x-delay-id", "string", "Replaces the pending message with this ID"],
