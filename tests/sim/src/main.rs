@@ -14,6 +14,7 @@
 //!                                             ├─ mqtt
 //!                                             ├─ stomp
 //!                                             ├─ work_queues
+//!                                             ├─ tenants
 //!                                             ├─ sole_consumer
 //!                                             ├─ twins
 //!                                             ├─ balance
@@ -46,6 +47,7 @@ mod sole_consumer;
 mod stomp;
 mod stream;
 mod sweep;
+mod tenants;
 mod trace;
 mod twins;
 mod work_queues;

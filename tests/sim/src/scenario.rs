@@ -4,7 +4,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use futures_util::future::{join, join_all, join5};
+use futures_util::future::{join_all, join3, join5};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
@@ -24,6 +24,7 @@ use crate::shovel::ShovelFlow;
 use crate::sole_consumer::SoleConsumerFlow;
 use crate::stomp::StompFlow;
 use crate::stream::StreamFlow;
+use crate::tenants::TenantFlow;
 use crate::work_queues::WorkQueueFlow;
 use crate::workload::{self, Flow, repeat};
 use crate::world::{self, MAX_NODES, host};
@@ -66,6 +67,7 @@ async fn run_workloads(operator: &Operator) {
     let mqtt = Box::pin(MqttFlow::declare(operator)).await;
     let stomp = Box::pin(StompFlow::declare(operator)).await;
     let work_queues = Box::pin(WorkQueueFlow::declare(operator)).await;
+    let tenants = Box::pin(TenantFlow::declare(operator)).await;
     let auto_ack = Box::pin(AutoAckFlow::declare(operator)).await;
     let defaults = Box::pin(DefaultsFlow::declare(operator)).await;
     let sole_consumer = Box::pin(SoleConsumerFlow::declare(operator)).await;
@@ -80,6 +82,9 @@ async fn run_workloads(operator: &Operator) {
     if let Some(sole_consumer) = &sole_consumer {
         Box::pin(sole_consumer.check_without_faults()).await;
     }
+    if let Some(tenants) = &tenants {
+        Box::pin(tenants.check_without_faults()).await;
+    }
     if operator.size.get() >= 3 && one_in(4) {
         Box::pin(twins::compare(operator)).await;
     }
@@ -91,8 +96,9 @@ async fn run_workloads(operator: &Operator) {
         repeat(operator, &has_revocations, async |node| {
             workload::revoke_access(operator, node, "restricted").await
         }),
-        join(
+        join3(
             join_all(delayed.iter().map(DelayedFlow::run)),
+            join_all(tenants.iter().map(TenantFlow::run)),
             join_all(sole_consumer.iter().map(SoleConsumerFlow::run)),
         ),
         join5(
@@ -136,6 +142,9 @@ async fn run_workloads(operator: &Operator) {
         if let Some(work_queues) = &work_queues {
             work_queues.is_publishing.set(false);
         }
+        if let Some(tenants) = &tenants {
+            tenants.is_publishing.set(false);
+        }
         if let Some(defaults) = &defaults {
             defaults.is_publishing.set(false);
         }
@@ -170,6 +179,9 @@ async fn run_workloads(operator: &Operator) {
         }
         if let Some(work_queues) = &work_queues {
             Box::pin(work_queues.check_outcome()).await;
+        }
+        if let Some(tenants) = &tenants {
+            Box::pin(tenants.check_outcome()).await;
         }
         if let Some(defaults) = &defaults {
             Box::pin(defaults.check_outcome()).await;
