@@ -1,4 +1,4 @@
-//! What an operator can do for one tenant or a running queue, and what one tenant cannot do to another.
+//! The isolation of tenants, and operations on one tenant or a running queue.
 //!
 //! A body such as `a1` is the first message with the key `a`.
 
@@ -158,6 +158,8 @@ fn changes_and_paused_groups_outlast_a_redeclaration_and_a_failover() {
     expect(&mut client, &["a1", "a2", "a3"]);
     assert_eq!(ctl(&cluster, 2, "list_groups q --paused"), "b\n");
     assert!(try_ctl(&cluster, 2, "change_queue q group-by=none").error.contains("paused groups"));
+    assert!(try_ctl(&cluster, 2, "resume_queue q").error.contains("groups stay paused"));
+    assert!(try_ctl(&cluster, 2, "resume_queue q --group c").error.contains("no group with"));
     ctl(&cluster, 2, "resume_queue q --group b");
     expect(&mut client, &["b1"]);
 
@@ -191,6 +193,8 @@ fn a_setting_without_an_effect_is_reported() {
     ctl(&cluster, 0, &format!("{policy} --dry-run"));
     assert_eq!(cluster.api(0).get_json("policies"), json!([]));
     assert!(try_ctl(&cluster, 0, policy).error.contains(overruled));
+    let unmatched = try_ctl(&cluster, 0, r#"set_policy r ^r$ {"max-length":1}"#);
+    assert!(unmatched.error.contains("applies to no existing queue"), "{unmatched:?}");
 
     let error =
         client.declare_queue(1, "r", DURABLE, &table! { "x-max_unacked" => 1 }).unwrap_err();
@@ -239,4 +243,18 @@ fn a_move_selects_dead_letters_by_the_routing_key_that_grouped_them() {
     cluster.await_depth(0, "dead", 1);
     ctl(&cluster, 0, "move_messages dead other --group q");
     assert_eq!(client.await_get(1, "other").text(), "a1");
+}
+
+#[test]
+fn a_lower_length_limit_removes_no_more_than_its_preview_has_shown() {
+    let (cluster, mut client) = start(1);
+    client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
+    publish(&mut client, "", &["a1", "a2", "a3"], &table! {});
+    let (api, change) = (cluster.api(0), json!({"max-length": 1}));
+    let preview = api.put("loss/queues/%2F/q/settings", &change).json();
+    assert_eq!(preview["messages"], 2);
+    assert_eq!(api.put("queues/%2F/q/settings?shown=0-0-0-0", &change).status, 412);
+    let token = preview["token"].as_str().unwrap();
+    assert_eq!(api.put(&format!("queues/%2F/q/settings?shown={token}"), &change).status, 200);
+    expect(&mut client, &["a3"]);
 }

@@ -20,7 +20,7 @@ use crate::output::{escape_controls, to_text};
 use crate::run::CommandContext;
 
 const COLUMNS: &str = "source_type source state reason id routing_key message_id death_reason \
-                       death_queue holder left_at last_error";
+                       death_queue holder left_at correlation_id delivery_count last_error";
 /// The number of skipped queues that are named for each reason, unless the output is JSON.
 const MAX_NAMED: usize = 10;
 

@@ -1,5 +1,5 @@
-//! What a consumer's node tells a queue about a message that the consumer holds, other than its
-//! settlement. From cluster version 2.
+//! Notes about unsettled deliveries, which the consumer's node sends to the queue. From cluster
+//! version 2.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

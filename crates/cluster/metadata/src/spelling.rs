@@ -78,6 +78,15 @@ impl State {
         let policies = self.vhosts.get(&queue.vhost).map_or_default(|it| it.policies_of(queue));
         others.extend(policies.into_iter().flatten().flat_map(|it| it.definition.clone()));
         let mut ignored = ignored_arguments(&queue.arguments, queue.kind, &others);
+        // RabbitMQ accepts a misspelling of its own arguments, so a declaration must too.
+        let unknown =
+            queue.arguments.inner().keys().filter(|it| !EQUIVALENCE_KEYS.contains(&it.as_str()));
+        for name in unknown.map(ToString::to_string) {
+            let known = meant(&name, EQUIVALENCE_KEYS.iter().copied());
+            if let Some(known) = known.filter(|_| ignored.iter().all(|(other, _)| *other != name)) {
+                ignored.push((name, format!("it is unknown; did you mean {known}?")));
+            }
+        }
         if queue.arguments.contains_key(HISTORY_LENGTH) && !self.can_keep_history(queue) {
             ignored.push((HISTORY_LENGTH.into(), NO_HISTORY.into()));
         }
@@ -90,6 +99,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::command::{Command, DeclareQueue};
     use crate::fixture::{integer, text};
 
     fn advice(names: &[&str], policy: &Value) -> Vec<String> {
@@ -121,6 +131,23 @@ mod tests {
         let names =
             ["x-group-id", "x-group-name", "x-max-length", "x-delivery-mode", "x-ha-policy"];
         assert_eq!(advice(&names, &json!({})), [""; 0]);
+    }
+
+    #[test]
+    fn a_misspelt_argument_of_rabbitmq_is_accepted_and_reported() {
+        let mut state = crate::fixture::state();
+        let names = KEYS.iter().map(|key| key.argument).chain([ENABLED, SIZE, TTL, HEADER]);
+        assert!(
+            names
+                .into_iter()
+                .all(|it| meant(it, EQUIVALENCE_KEYS.iter().copied())
+                    .is_none_or(|known| known == it))
+        );
+        let arguments = crate::fixture::table([("x-dead-letter-exchnage", text("dlx"))]);
+        let declare = DeclareQueue { arguments, ..crate::fixture::queue("q") };
+        state.check_scheduling_arguments(&declare, crate::limits::Limits::Client).unwrap();
+        let queue = state.apply(Command::DeclareQueue(declare)).unwrap().queue.unwrap();
+        assert!(state.ignored_arguments(&queue)[0].1.ends_with("x-dead-letter-exchange?"));
     }
 
     #[test]

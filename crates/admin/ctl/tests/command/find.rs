@@ -19,8 +19,8 @@ fn follows_the_cursor_and_prints_all_steps() {
     let args = ["--no-table-headers", "find_message", "a&b", "--header", "h"];
     let (exit, out, _, requests) = run_ctl(&args, &[(200, FIRST), (200, LAST)]);
     assert_eq!(exit, Exit::Success);
-    let expected = "queue\tb\tunacknowledged\t\t7\tk\tm\t\t\tc\t\t\n\
-                    queue\ta\tdiscarded\texpired\t\tk\tm\t\t\t\t\t\n\
+    let expected = "queue\tb\tunacknowledged\t\t7\tk\tm\t\t\tc\t\t\t\t\n\
+                    queue\ta\tdiscarded\texpired\t\tk\tm\t\t\t\t\t\t\t\n\
                     Searched 2 of 2 queues and 9 of 9 messages. Not covered:\n\
                     - first\\u{1b}\n- last\n";
     assert_eq!(out, expected);

@@ -199,7 +199,7 @@ async fn assess(cx: &RequestContext, removal: Removal) -> ApiResult<Assessment> 
             _ => tokio::task::coop::consume_budget().await,
         }
     }
-    Ok(of_policies(cx, &after).await)
+    Ok(of_settings(cx, &after).await)
 }
 
 async fn of_queue(cx: &RequestContext, queue: &Queue, loss: fn(&QueueStats) -> u64) -> Assessment {
@@ -227,10 +227,10 @@ fn exactly(messages: Option<u64>) -> (u64, bool) {
     (messages.unwrap_or(0), messages.is_none())
 }
 
-async fn of_policies(cx: &RequestContext, after: &State) -> Assessment {
+async fn of_settings(cx: &RequestContext, after: &State) -> Assessment {
     let loss = |queue: &Queue, stats: Option<&QueueStats>| {
-        let [old, new] = [&*cx.state, after].map(|state| state.effective_queue(queue));
-        dry_run::loss(&old, &new, stats, now_ms())
+        let new = after.effective_queue(after.queue_by_id(queue.id).map_or(queue, AsRef::as_ref));
+        dry_run::loss(&cx.state.effective_queue(queue), &new, stats, now_ms())
     };
     let mut queues: Vec<&Queue> = cx.state.all_queues().map(AsRef::as_ref).collect();
     // Only a queue that would be at risk if it were unavailable needs its statistics.

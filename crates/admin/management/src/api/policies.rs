@@ -136,8 +136,8 @@ fn describe_skipped(state: &State, vhost: &str, name: &str) -> Option<String> {
     Some(text.trim_end().to_owned())
 }
 
-/// Names a queue in which the values of a policy do not apply, or says that other policies precede it
-/// in all queues that it matches. The text is ASCII.
+/// Names a queue in which the values of a policy do not apply, or says that it applies
+/// nowhere. The text is ASCII.
 fn describe_overruled(state: &State, vhost: &str, name: &str) -> Option<String> {
     let (policy, pattern) =
         state.policy(vhost, name).zip(state.policy_pattern(vhost, name, false))?;
@@ -156,16 +156,22 @@ fn describe_overruled(state: &State, vhost: &str, name: &str) -> Option<String> 
             winner = settings.policy;
         }
     }
+    let has_exchange = || {
+        state
+            .exchanges(vhost)
+            .any(|it| state.exchange_policy(it).is_some_and(|it| *it.name == *name))
+    };
     let text = match (overruled.first(), winner.filter(|_| !applies)) {
         (Some(example), _) => format!(
-            "some keys have no effect on {} of the matching queues, such as {example}. To replace the \
-             value of an argument, run `leveretctl change_queue`",
+            "some keys have no effect on {} of the matching queues, such as {example}. A key can need \
+             another, or yield to an argument, which `leveretctl change_queue` replaces",
             overruled.len()
         ),
-        (None, winner) => format!(
-            "the policy applies to no queue, because others such as '{}' precede it",
-            winner?
-        ),
+        (None, Some(winner)) => {
+            format!("the policy applies to no queue, because others such as '{winner}' precede it")
+        }
+        (None, None) if applies || has_exchange() => return None,
+        (None, None) => "the policy applies to no existing queue or exchange".to_owned(),
     };
     let escape = |it: char| {
         if it == ' ' || it.is_ascii_graphic() { it.into() } else { it.escape_default().to_string() }

@@ -5,9 +5,11 @@ pub(super) mod settings;
 
 use std::sync::Arc;
 
+use admin_api::WARNING;
 use admin_api::body::with_fields;
 use admin_api::stats_query::StatsQuery;
 use amq_protocol_types::AMQPValue;
+use axum::response::{IntoResponse as _, Response};
 use client_api::request::{QueueDeclare, Request};
 use metadata::access::Right;
 use metadata::command::Command;
@@ -202,7 +204,7 @@ async fn purge(cx: RequestContext) -> ApiResult {
 ///
 /// Requires configure permission. Publishing continues, and consumers stay subscribed.
 #[utoipa::path(put, path = "/queues/{vhost}/{name}/pause", responses((status = 204)))]
-async fn pause(cx: RequestContext) -> ApiResult {
+async fn pause(cx: RequestContext) -> ApiResult<Response> {
     set_paused(&cx, true).await
 }
 
@@ -210,7 +212,7 @@ async fn pause(cx: RequestContext) -> ApiResult {
 ///
 /// Requires configure permission.
 #[utoipa::path(put, path = "/queues/{vhost}/{name}/resume", responses((status = 204)))]
-async fn resume(cx: RequestContext) -> ApiResult {
+async fn resume(cx: RequestContext) -> ApiResult<Response> {
     set_paused(&cx, false).await
 }
 
@@ -224,11 +226,14 @@ pub(super) async fn find_controlled(cx: &RequestContext) -> ApiResult<Arc<Queue>
     Ok(cx.state.check_controlled_queue(vhost, name)?)
 }
 
-async fn set_paused(cx: &RequestContext, paused: bool) -> ApiResult {
+async fn set_paused(cx: &RequestContext, paused: bool) -> ApiResult<Response> {
     let ([vhost, name], queue) = (cx.params(), find_controlled(cx).await?);
     cx.submit(Command::SetQueuePaused { vhost: vhost.into(), name: name.into(), paused }).await?;
     cx.node.wait_for_settings(queue.id).await?;
-    Ok(ApiResponse::NoContent)
+    let has_paused_groups = !paused && !queue.paused_groups.is_empty();
+    let warning =
+        has_paused_groups.then_some([(WARNING, "some message groups stay paused; resume each")]);
+    Ok((warning, ApiResponse::NoContent).into_response())
 }
 
 /// Accepts and ignores an `action` for mirrored queues.

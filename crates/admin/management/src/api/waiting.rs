@@ -1,5 +1,7 @@
 //! Ends the wait of retries and delayed messages, and pauses single message groups.
 
+use admin_api::WARNING;
+use axum::response::{IntoResponse as _, Response};
 use message::group::group_id;
 use metadata::access::Right;
 use metadata::command::Command;
@@ -128,7 +130,7 @@ async fn list_paused(cx: RequestContext) -> ApiResult {
 /// Requires configure permission. Fails with 400 for a queue without groups.
 #[utoipa::path(put, path = "/queues/{vhost}/{name}/groups/pause", request_body = GroupName,
     responses((status = 204)))]
-async fn pause_group(cx: RequestContext) -> ApiResult {
+async fn pause_group(cx: RequestContext) -> ApiResult<Response> {
     set_paused(&cx, true).await
 }
 
@@ -137,17 +139,19 @@ async fn pause_group(cx: RequestContext) -> ApiResult {
 /// Requires configure permission.
 #[utoipa::path(put, path = "/queues/{vhost}/{name}/groups/resume", request_body = GroupName,
     responses((status = 204)))]
-async fn resume_group(cx: RequestContext) -> ApiResult {
+async fn resume_group(cx: RequestContext) -> ApiResult<Response> {
     set_paused(&cx, false).await
 }
 
-async fn set_paused(cx: &RequestContext, paused: bool) -> ApiResult {
+async fn set_paused(cx: &RequestContext, paused: bool) -> ApiResult<Response> {
     let (queue, GroupName { group }) = (queues::find_controlled(cx).await?, cx.decode()?);
     if paused && cx.state.effective_queue(&queue).scheduling.groups.is_none() {
         return Err(no_groups(&queue));
     }
+    let is_unknown = !paused && !queue.paused_groups.contains(&group);
+    let warning = is_unknown.then_some([(WARNING, "no group with this key was paused")]);
     let (vhost, name) = (queue.vhost.clone(), queue.name.clone());
     cx.submit(Command::SetGroupPaused { vhost, name, group, paused }).await?;
     cx.node.wait_for_settings(queue.id).await?;
-    Ok(ApiResponse::NoContent)
+    Ok((warning, ApiResponse::NoContent).into_response())
 }

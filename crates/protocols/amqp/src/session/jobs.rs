@@ -20,7 +20,7 @@ const MAX_DELAY_MS: u32 = 30 * 24 * 3_600_000;
 /// The number of tags per channel that a client may settle again after a command has.
 const MAX_REPORTED: usize = 1024;
 
-/// What a valid command does once the broker has accepted it.
+/// A valid command, which takes effect once the broker has accepted it.
 #[derive(Debug)]
 pub(super) struct JobCommand {
     tag: u64,

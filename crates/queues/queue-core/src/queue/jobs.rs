@@ -1,4 +1,4 @@
-//! What workers say about their jobs, and what the queue remembers of that.
+//! Notes from workers, the history, and early retries.
 
 use model::balance::Exit;
 use model::history::History;

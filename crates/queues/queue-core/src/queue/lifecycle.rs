@@ -122,6 +122,9 @@ impl Queue {
         self.limits.rate.on_rate_changed(now, scheduling.rate);
         self.ready.configure_groups(now, &self.settings);
         self.separate_backlog(&previous);
+        if previous.delivery_limit != self.settings.delivery_limit {
+            self.keep_promised_retries();
+        }
         if let Some(notes) = &mut self.notes {
             notes.set_history_length(self.settings.history_length);
         }

@@ -349,6 +349,22 @@ impl Queue {
         }
     }
 
+    /// Forgives the failures beyond a new delivery limit of the messages that wait for a retry.
+    /// [`Self::end_delays`] would otherwise remove them without that attempt.
+    pub(super) fn keep_promised_retries(&mut self) {
+        let Some(limit) = self.settings.delivery_limit else { return };
+        let beyond = self
+            .delayed
+            .iter()
+            .filter(|it| self.settings.assigns_blame() && it.delivery_count > limit);
+        for message in beyond.copied().collect::<Vec<_>>() {
+            if let Some(due) = self.delayed.due_at(message.seq).filter(|due| *due != NEVER) {
+                self.delayed.remove(message.seq);
+                self.delayed.push(Message { delivery_count: limit, ..message }, due);
+            }
+        }
+    }
+
     /// Parks or discards a message that has exceeded the delivery limit.
     fn give_up(&mut self, message: Message, effects: &mut Vec<Effect>) {
         if !self.park(message) {

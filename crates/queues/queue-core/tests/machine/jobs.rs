@@ -89,6 +89,18 @@ fn a_returned_job_never_reaches_the_delivery_limit() {
 }
 
 #[test]
+fn a_waiting_job_gets_its_retry_even_if_the_delivery_limit_is_lowered() {
+    let mut fixture = holding(Settings { delivery_limit: Some(9), ..fair() }, &[7]);
+    for _ in 0..3 {
+        fixture.advance(10);
+        fixture.settle(1, 1, retry_after(10));
+    }
+    fixture.configure(Settings { delivery_limit: Some(1), ..fair() });
+    assert_eq!(fixture.advance(10), [redeliver(1, 1, 1)]);
+    assert_eq!(fixture.settle(1, 1, retry_after(10)), [release(1, 1)]);
+}
+
+#[test]
 fn the_last_error_stays_with_a_message_until_its_dead_letter_is_confirmed() {
     let mut fixture = holding(fair(), &[7]);
     note(&mut fixture, 1, 1, error("timeout"));
