@@ -42,7 +42,7 @@ pub struct Record<'a> {
     pub trace: &'a [u8],
 }
 
-/// Encoded records, oldest first.
+/// Encoded records, oldest first. They are compressed, because every snapshot copies them.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Block {
     count: u64,
@@ -72,7 +72,8 @@ impl History {
         self.open_count += 1;
         if self.open.len() >= BLOCK_BYTES {
             let count = std::mem::take(&mut self.open_count);
-            self.full.push_back(Block { count, bytes: Bytes::copy_from_slice(&self.open) });
+            let bytes = Bytes::copy_from_slice(&lz4_flex::block::compress_prepend_size(&self.open));
+            self.full.push_back(Block { count, bytes });
             self.full_count += count;
             self.open.clear();
         }
@@ -101,14 +102,18 @@ impl History {
         self.full_count + self.open_count
     }
 
-    /// The approximate memory of the full blocks.
+    /// The approximate size of the full blocks before compression, on which all replicas agree.
     pub fn bytes(&self) -> u64 {
         (self.full.len() * BLOCK_BYTES) as u64
     }
 
     /// Passes the last `length` records to `visit`, oldest first.
     pub fn for_each(&self, length: u32, mut visit: impl FnMut(Record<'_>)) {
-        let blocks = self.full.iter().map(|block| block.bytes.clone());
+        let blocks = self
+            .full
+            .iter()
+            .flat_map(|it| lz4_flex::block::decompress_size_prepended(&it.bytes))
+            .map(Bytes::from);
         let frames = blocks
             .chain([self.open.clone().freeze()])
             .flat_map(|mut rest| std::iter::from_fn(move || codec::take_frame(&mut rest).ok()));

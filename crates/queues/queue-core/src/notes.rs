@@ -51,10 +51,9 @@ impl Notes {
     }
 
     pub(crate) fn change(&mut self, seq: Seq, change: impl FnOnce(&mut Entry)) {
-        let mut entry = self.remove(seq).unwrap_or_default();
-        change(&mut entry);
+        let entry = self.by_seq.entry(seq).and_modify(|it| self.bytes -= it.bytes()).or_default();
+        change(entry);
         self.bytes += entry.bytes();
-        self.by_seq.insert(seq, entry);
         while self.bytes > MAX_BYTES
             && let Some((_, oldest)) = self.by_seq.pop_first()
         {
