@@ -9,9 +9,11 @@ use model::settings::Deduplication;
 
 use crate::dead_letter;
 
-/// Stands for a queue and a key. A worker that passes on its input's headers under another key, or to
+/// A list of marks, each of which stands for a queue and a key. A worker that passes on its input's headers under another key, or to
 /// another queue, therefore publishes a new message.
 const MARK_HEADER: &str = "x-deduplication-mark";
+/// The header keeps the marks of this many queues, newest first.
+const MAX_MARKS: usize = 16;
 
 /// A string, because some clients would round a 64-bit integer.
 fn mark_of(message: &Message, queue: &str, settings: &Deduplication) -> Option<String> {
@@ -19,11 +21,18 @@ fn mark_of(message: &Message, queue: &str, settings: &Deduplication) -> Option<S
     Some(format!("{:016x}", group_id(&[queue.as_bytes(), b"\0", &key].concat()).0))
 }
 
+fn marks(message: &Message) -> impl Iterator<Item = &[u8]> {
+    let list = message.header(MARK_HEADER).and_then(|value| value.as_string());
+    list.into_iter().flat_map(|list| list.split(|byte| *byte == b','))
+}
+
 /// Marks a message that leaves `queue`, if that deduplicates, so that it can return.
 #[inline]
 pub fn mark(message: Message, queue: &str, settings: Option<&Deduplication>) -> Message {
     let Some(mark) = settings.and_then(|it| mark_of(&message, queue, it)) else { return message };
-    message.edit_headers(|it| table::set(it, MARK_HEADER, Value::string(mark.as_bytes())))
+    let others = marks(&message).filter(|other| *other != mark.as_bytes());
+    let list: Vec<&[u8]> = [mark.as_bytes()].into_iter().chain(others).take(MAX_MARKS).collect();
+    message.edit_headers(|it| table::set(it, MARK_HEADER, Value::string(&list.join(&b','))))
 }
 
 /// Whether `message` may have been in `queue`. It `is_forwarded` if it is a dead letter or was delayed.
@@ -33,8 +42,7 @@ pub(crate) fn may_return(
     queue: &str,
     settings: &Deduplication,
 ) -> bool {
-    let found = message.header(MARK_HEADER).and_then(|value| value.as_string());
-    found.is_some_and(|it| mark_of(message, queue, settings).is_some_and(|own| own.as_bytes() == it))
+    mark_of(message, queue, settings).is_some_and(|own| marks(message).any(|it| it == own.as_bytes()))
         || dead_letter::has_died_in(message, queue)
         // A move takes a dead letter out of a queue without a trace of that queue.
         || (is_forwarded && message.is_dead_lettered() && !dead_letter::has_only_waited(message))
@@ -76,6 +84,14 @@ mod tests {
         assert!(!returns(&with_key(&delivered, "other"), false));
         assert!(!returns(&mark(fresh(), "upstream", Some(&settings())), false));
         assert!(!returns(&fresh(), false) && !returns(&fresh(), true));
+    }
+
+    #[test]
+    fn a_mark_outlasts_visits_to_other_deduplicating_queues() {
+        let queues = ["q", "wait", "other"].into_iter().chain(["wait"; MAX_MARKS]);
+        let message = queues.fold(fresh(), |it, queue| mark(it, queue, Some(&settings())));
+        assert!(returns(&message, false));
+        assert_eq!(marks(&message).count(), 3);
     }
 
     #[test]

@@ -100,10 +100,10 @@ impl Session {
         let now = self.core.timers.now();
         let Some(channel) = self.channels.get_mut(number) else { return };
         if is_settled {
-            channel.reported.insert(tag);
-            if channel.reported.len() > MAX_REPORTED {
+            if channel.reported.len() >= MAX_REPORTED {
                 channel.reported.pop_first();
             }
+            channel.reported.insert(tag);
         } else {
             for deadline in channel.ack_deadlines.iter_mut().filter(|it| it.tag >= tag) {
                 deadline.expires_at = now.saturating_add(deadline.timeout.0);

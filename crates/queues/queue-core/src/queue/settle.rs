@@ -325,7 +325,7 @@ impl Queue {
             }
         }
         match requested.or_else(|| retry?.delay(message.seq, failed, message.delivery_count)) {
-            Some(delay) => self.delay(message, now + delay),
+            Some(delay) => self.delay(self.within_limit(message), now + delay),
             None => self.ready.requeue(message),
         }
     }
@@ -349,18 +349,23 @@ impl Queue {
         }
     }
 
-    /// Forgives the failures beyond a new delivery limit of the messages that wait for a retry.
-    /// [`Self::end_delays`] would otherwise remove them without that attempt.
+    /// Forgives the failures beyond a limit that has been lowered since. [`Self::end_delays`] would
+    /// otherwise remove the message without the attempt that it waits for.
+    fn within_limit(&self, message: Message) -> Message {
+        let limit = self.settings.delivery_limit.filter(|_| self.settings.assigns_blame());
+        Message { delivery_count: message.delivery_count.min(limit.unwrap_or(u32::MAX)), ..message }
+    }
+
+    /// Applies [`Self::within_limit`] to the messages that wait for a retry.
     pub(super) fn keep_promised_retries(&mut self) {
-        let Some(limit) = self.settings.delivery_limit else { return };
         let beyond = self
             .delayed
             .iter()
-            .filter(|it| self.settings.assigns_blame() && it.delivery_count > limit);
+            .filter(|it| self.settings.is_over_delivery_limit(it.delivery_count));
         for message in beyond.copied().collect::<Vec<_>>() {
             if let Some(due) = self.delayed.due_at(message.seq).filter(|due| *due != NEVER) {
                 self.delayed.remove(message.seq);
-                self.delayed.push(Message { delivery_count: limit, ..message }, due);
+                self.delayed.push(self.within_limit(message), due);
             }
         }
     }

@@ -90,13 +90,15 @@ fn a_returned_job_never_reaches_the_delivery_limit() {
 
 #[test]
 fn a_waiting_job_gets_its_retry_even_if_the_delivery_limit_is_lowered() {
-    let mut fixture = holding(Settings { delivery_limit: Some(9), ..fair() }, &[7]);
+    let mut fixture = holding(Settings { delivery_limit: Some(9), ..fair() }, &[7, 8]);
     for _ in 0..3 {
+        fixture.settle_range(1, 1, 2, retry_after(10));
         fixture.advance(10);
-        fixture.settle(1, 1, retry_after(10));
     }
+    fixture.settle(1, 1, retry_after(10));
     fixture.configure(Settings { delivery_limit: Some(1), ..fair() });
-    assert_eq!(fixture.advance(10), [redeliver(1, 1, 1)]);
+    fixture.settle(1, 2, Outcome::Reschedule { is_failure: false, delay: Some(Millis(11)) });
+    assert_eq!(fixture.advance(11), [redeliver(1, 1, 1), redeliver(1, 2, 1)]);
     assert_eq!(fixture.settle(1, 1, retry_after(10)), [release(1, 1)]);
 }
 

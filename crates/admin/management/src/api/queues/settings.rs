@@ -156,12 +156,13 @@ pub(super) async fn change(cx: RequestContext) -> ApiResult<Response> {
     }
     let stats = info.as_ref().map(|it| &it.stats);
     let [old_groups, new_groups] = [&old, &new].map(|it| it.scheduling.groups.as_deref());
-    let has_parked = stats.and_then(|it| it.groups).is_some_and(|it| it.parked > 0);
+    // A queue without a leader has no totals.
+    let has_parked = stats.and_then(|it| it.groups).is_none_or(|it| it.parked > 0);
     if old_groups.is_some_and(|old| new_groups.is_none_or(|new| old.by != new.by))
         && (has_parked || !queue.paused_groups.is_empty())
     {
         return Err(refuse(
-            "release its parked and paused groups before you change their key".into(),
+            "to change its key, it must be running, without parked or paused groups".into(),
         ));
     }
     let is_named = cx.body.contains_key("group-mode");
