@@ -80,7 +80,7 @@ function Change({ queue, settings }: { queue: Queue; settings: QueueSetting[] })
         <p>The queue is over this limit.</p>
       </RemovalDialog>,
     );
-    return "Nothing has changed yet.";
+    return "Confirm the new limit to apply it.";
   };
   return (
     <FormDialog title="Change settings" submit="Change" done={done} onSubmit={submit}>
