@@ -13,6 +13,7 @@ use tokio::time::timeout;
 use crate::client::amqp::Client;
 use crate::client::http;
 use crate::entropy::{pick, sleep_up_to};
+use crate::faults::Fault;
 use crate::operator::{Operator, QueueKind, health_check};
 use crate::trace;
 use crate::workload::repeat;
@@ -102,7 +103,12 @@ impl<'a> Definitions<'a> {
 
     async fn create(&self, admin: usize) -> Result<Change> {
         let name = format!("model{}", world::now());
-        let kind = pick(&[Kind::Binding, Kind::Queue(self.operator.random_kind()), Kind::User]);
+        // A drain of the intact node can put a queue on the victim, whose removal is then refused.
+        let may_forget = self.operator.plan.faults.contains(&Fault::Forget);
+        let queue_kind = Some(self.operator.random_kind())
+            .filter(|kind| !(may_forget && self.operator.has_one_copy(*kind)))
+            .unwrap_or(QueueKind::Quorum);
+        let kind = pick(&[Kind::Binding, Kind::Queue(queue_kind), Kind::User]);
         match kind {
             Kind::Binding => {
                 let path = format!("bindings/%2F/e/amq.direct/q/{QUEUE}");
