@@ -205,8 +205,31 @@ fn message_that_is_retried_through_a_delayed_exchange_is_kept() {
     client.declare_exchange(1, "later", "x-delayed-message", DURABLE, &arguments).unwrap();
     client.bind(1, QUEUE, "later", "", &table! {}).unwrap();
     publish(&mut client, "", &keyed("a"), "first");
-    let mut headers = client.await_get(1, QUEUE).properties.headers.unwrap();
+    assert_eq!(client.await_get(1, QUEUE).text(), "first");
+    let mut headers = keyed("a").headers.unwrap();
     headers.insert("x-delay", 20);
-    publish(&mut client, "later", &Properties::with_headers(headers), "retry");
-    assert_eq!(client.await_get(1, QUEUE).text(), "retry");
+    for _ in 0..2 {
+        publish(&mut client, "later", &Properties::with_headers(headers.clone()), "retry");
+        assert_eq!(client.await_get(1, QUEUE).text(), "retry");
+    }
+}
+
+#[test]
+fn repeated_publish_with_a_delay_is_dropped_although_the_original_was_consumed() {
+    let (_node, api, mut client) = start_node(&with_window(table! {}));
+    let arguments = table! { "x-delayed-type" => "fanout" };
+    client.declare_exchange(1, "later", "x-delayed-message", DURABLE, &arguments).unwrap();
+    client.bind(1, QUEUE, "later", "", &table! {}).unwrap();
+    let expiring = table! { "x-dead-letter-exchange" => "later", "x-message-ttl" => 5000 };
+    client.declare_queue(1, "wait", DURABLE, &expiring).unwrap();
+    client.bind(1, "wait", "amq.fanout", "", &table! {}).unwrap();
+    publish(&mut client, "amq.fanout", &keyed("a"), "reminder");
+    for delay in [5000, 3000] {
+        let mut headers = keyed("a").headers.unwrap();
+        headers.insert("x-delay", delay);
+        publish(&mut client, "later", &Properties::with_headers(headers), "reminder");
+    }
+    assert_eq!(client.await_get(1, QUEUE).text(), "reminder");
+    let dropped = || api.get_json(&format!("queues/%2F/{QUEUE}"))["messages_deduplicated"].clone();
+    until_equal("both copies are dropped", &json!(2), dropped);
 }

@@ -261,7 +261,7 @@ pub struct Deduplication {
 
 impl Deduplication {
     /// The approximate memory that a key takes on each member, in bytes.
-    pub const KEY_BYTES: u64 = 90;
+    pub const KEY_BYTES: u64 = 100;
 }
 
 /// The keys that a queue remembers even after their messages have left it.

@@ -52,10 +52,11 @@ use crate::command::{Batch, Command, ConfirmTarget, Enqueue};
 use crate::context::ShardContext;
 use crate::discards::DiscardReason;
 use crate::memory::PoolKind;
+use crate::rpc::command::Admission;
 use crate::settings::TypeSettings;
 use crate::spec::QueueSpec;
 use crate::view::MessageTotals;
-use crate::{delivery, returning};
+use crate::{dead_letter, delivery, returning};
 
 /// Maximum number of messages handled by one pump, in flight to one target, or finished and not yet
 /// taken.
@@ -121,6 +122,11 @@ pub trait Backlog: std::fmt::Debug {
 
     fn totals(&self) -> MessageTotals;
 
+    /// A time at which the letter `seq` had already entered its queue, if one is known.
+    fn arrived_by(&self, _: Seq, _: &Message, _now: Timestamp) -> Option<Timestamp> {
+        None
+    }
+
     fn safeguards(&self) -> Option<Safeguards> {
         None
     }
@@ -146,6 +152,11 @@ impl Backlog for Queue {
 
     fn totals(&self) -> MessageTotals {
         MessageTotals { messages: self.dead_letter_count(), bytes: self.dead_letter_bytes() }
+    }
+
+    fn arrived_by(&self, seq: Seq, _: &Message, now: Timestamp) -> Option<Timestamp> {
+        let at = self.arrived_at(seq)?;
+        Some(at + Millis((now.0.saturating_sub(at.0) / 16).max(1000)))
     }
 
     fn safeguards(&self) -> Option<Safeguards> {
@@ -612,7 +623,15 @@ impl Forwarder {
                 delivery::with_error(body.message.clone(), source.backlog.error(letter.seq));
             let message =
                 returning::mark(message, &source.spec.name, source.spec.settings.deduplication());
-            pass.routed = Some(RoutedLetter::new(cx, source.spec, exchange, letter, &message));
+            let mut routed = RoutedLetter::new(cx, source.spec, exchange, letter, &message);
+            if routed.admission == Admission::Normal
+                && dead_letter::has_only_waited(routed.content.message())
+            {
+                let arrived_by = source.backlog.arrived_by(letter.seq, &message, cx.now);
+                routed.admission =
+                    Admission::Delayed { published_by: arrived_by.unwrap_or(cx.now) };
+            }
+            pass.routed = Some(routed);
         }
         pass.steps += 1;
         Ok(pass.routed.as_ref())

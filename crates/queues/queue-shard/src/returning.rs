@@ -9,8 +9,8 @@ use model::settings::Deduplication;
 
 use crate::dead_letter;
 
-/// A list of marks, each of which stands for a queue and a key. A worker that passes on its input's headers under another key, or to
-/// another queue, therefore publishes a new message.
+/// A list of marks, each of which stands for a queue and a key. A worker that passes on its input's
+/// headers under another key, or to another queue, therefore publishes a new message.
 const MARK_HEADER: &str = "x-deduplication-mark";
 /// The header keeps the marks of this many queues, newest first.
 const MAX_MARKS: usize = 16;
@@ -35,17 +35,11 @@ pub fn mark(message: Message, queue: &str, settings: Option<&Deduplication>) -> 
     message.edit_headers(|it| table::set(it, MARK_HEADER, Value::string(&list.join(&b','))))
 }
 
-/// Whether `message` may have been in `queue`. It `is_forwarded` if it is a dead letter or was delayed.
-pub(crate) fn may_return(
-    message: &Message,
-    is_forwarded: bool,
-    queue: &str,
-    settings: &Deduplication,
-) -> bool {
-    mark_of(message, queue, settings).is_some_and(|own| marks(message).any(|it| it == own.as_bytes()))
+/// Whether `message` shows that it has been in `queue`.
+pub(crate) fn may_return(message: &Message, queue: &str, settings: &Deduplication) -> bool {
+    mark_of(message, queue, settings)
+        .is_some_and(|own| marks(message).any(|it| it == own.as_bytes()))
         || dead_letter::has_died_in(message, queue)
-        // A move takes a dead letter out of a queue without a trace of that queue.
-        || (is_forwarded && message.is_dead_lettered() && !dead_letter::has_only_waited(message))
 }
 
 #[cfg(test)]
@@ -54,7 +48,7 @@ mod tests {
     use queue_core::effect::DeadLetterReason;
 
     use super::*;
-    use crate::dead_letter::{DeathInfo, build_dead_letter, replay};
+    use crate::dead_letter::{DeathInfo, build_dead_letter, has_only_waited, replay};
 
     fn settings() -> Deduplication {
         Deduplication { header: "key".into(), window: None }
@@ -73,41 +67,44 @@ mod tests {
         build_dead_letter(message, "", death).message
     }
 
-    fn returns(message: &Message, is_forwarded: bool) -> bool {
-        may_return(message, is_forwarded, "q", &settings())
+    fn returns(message: &Message) -> bool {
+        may_return(message, "q", &settings())
     }
 
     #[test]
     fn a_delivery_returns_only_to_its_queue_and_under_its_key() {
         let delivered = mark(fresh(), "q", Some(&settings()));
-        assert!(returns(&delivered, false) && returns(&delivered, true));
-        assert!(!returns(&with_key(&delivered, "other"), false));
-        assert!(!returns(&mark(fresh(), "upstream", Some(&settings())), false));
-        assert!(!returns(&fresh(), false) && !returns(&fresh(), true));
+        assert!(returns(&delivered));
+        assert!(!returns(&with_key(&delivered, "other")));
+        assert!(!returns(&mark(fresh(), "upstream", Some(&settings()))));
+        assert!(!returns(&fresh()));
     }
 
     #[test]
     fn a_mark_outlasts_visits_to_other_deduplicating_queues() {
         let queues = ["q", "wait", "other"].into_iter().chain(["wait"; MAX_MARKS]);
         let message = queues.fold(fresh(), |it, queue| mark(it, queue, Some(&settings())));
-        assert!(returns(&message, false));
+        assert!(returns(&message));
         assert_eq!(marks(&message).count(), 3);
     }
 
     #[test]
     fn deaths_elsewhere_do_not_exempt_a_publish() {
-        assert!(returns(&died(&fresh(), "q", DeadLetterReason::Rejected), false));
-        assert!(!returns(&died(&fresh(), "upstream", DeadLetterReason::Rejected), false));
+        assert!(returns(&died(&fresh(), "q", DeadLetterReason::Rejected)));
+        assert!(!returns(&died(&fresh(), "upstream", DeadLetterReason::Rejected)));
     }
 
     #[test]
     fn a_dead_letter_is_new_only_if_it_has_waited_once_in_other_queues() {
         let delayed = died(&fresh(), "wait", DeadLetterReason::Expired);
-        assert!(!returns(&delayed, true));
+        assert!(has_only_waited(&delayed));
         let replayed = replay::moved_copy(&delayed, None);
         for queue in ["wait", "other"] {
-            assert!(returns(&died(&replayed, queue, DeadLetterReason::Expired), true), "{queue}");
+            assert!(
+                !has_only_waited(&died(&replayed, queue, DeadLetterReason::Expired)),
+                "{queue}"
+            );
         }
-        assert!(returns(&died(&fresh(), "work", DeadLetterReason::Rejected), true));
+        assert!(!has_only_waited(&died(&fresh(), "work", DeadLetterReason::Rejected)));
     }
 }

@@ -15,6 +15,7 @@ use metadata::state::State;
 use model::id::{NodeId, QueueId};
 use model::message::Message;
 use model::time::Millis;
+use model::version::INITIAL;
 
 use crate::dead_letter::DeadLetter;
 
@@ -87,7 +88,9 @@ impl Router {
         let Some(exchange) = routes.exchange(exchange) else { return (Vec::new(), 0) };
         let properties = dead_letter.message.properties();
         let keys: Vec<&str> = dead_letter.routing_keys.iter().map(String::as_str).collect();
-        let routed = routes.route_keys(exchange, &keys, &MessageContent::new(&properties), set);
+        let content =
+            MessageContent { cluster_version: state.version(), ..MessageContent::new(&properties) };
+        let routed = routes.route_keys(exchange, &keys, &content, set);
         let queues = set.targets().iter().filter_map(|target| state.queue_by_id(target.id));
         (queues.map(|queue| (queue.id, Arc::clone(&queue.name))).collect(), routed.steps)
     }
@@ -100,17 +103,18 @@ pub struct MessageContent<'a> {
     headers: OnceCell<Option<FieldTable>>,
     /// The publisher's node, and the state that locates queues.
     origin: Option<(NodeId, &'a State)>,
+    cluster_version: u8,
 }
 
 impl<'a> MessageContent<'a> {
     pub fn new(properties: &'a Properties<'a>) -> Self {
-        Self { properties, headers: OnceCell::new(), origin: None }
+        Self { properties, headers: OnceCell::new(), origin: None, cluster_version: INITIAL }
     }
 
     /// Makes `x-local-random` exchanges prefer the queues on `node`.
     #[must_use]
     pub fn published_on(self, node: NodeId, state: &'a State) -> Self {
-        Self { origin: Some((node, state)), ..self }
+        Self { origin: Some((node, state)), cluster_version: state.version(), ..self }
     }
 }
 
@@ -147,11 +151,10 @@ impl Content for MessageContent<'_> {
     }
 
     fn is_delayed(&self) -> bool {
-        let version = self.origin.map_or(model::version::INITIAL, |(_, state)| state.version());
         self.properties
             .headers
             .and_then(DelayRequest::parse)
-            .is_some_and(|it| it.version() <= version)
+            .is_some_and(|it| it.version() <= self.cluster_version)
     }
 }
 

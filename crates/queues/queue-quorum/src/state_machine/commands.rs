@@ -100,7 +100,7 @@ impl QueueStateMachine {
                 }
             }
             // Never downgrade: two leaders may have proposed different versions.
-            QueueCommand::Version(next) => self.raise_version(next),
+            QueueCommand::Version(next) => self.version = self.version.max(next),
             QueueCommand::Forwarded(progress) => self.on_forwarded(cx, progress),
             QueueCommand::Settle { .. }
             | QueueCommand::Sent { .. }

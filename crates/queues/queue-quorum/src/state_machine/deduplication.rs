@@ -4,8 +4,8 @@
 //! message. A key is therefore known on every future leader if and only if its message was
 //! committed, which makes it safe to retry a publish across a failover.
 
-use std::collections::{BTreeSet, VecDeque};
-use std::sync::LazyLock;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, VecDeque};
 
 use message::properties::MessageExt as _;
 use message::table;
@@ -25,20 +25,26 @@ use super::store::Store;
 /// How long expired keys may stay in memory, so that an idle queue removes them in batches.
 const TRIM_DELAY: Millis = Millis(1000);
 
+/// Covers the difference between the cluster times of two nodes.
+const CLOCK_MARGIN: Millis = Millis(1000);
+
 /// The deduplication key of a publish.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PublishKey {
     key: MessageKey,
-    /// The message may be the only copy, returning to this queue from another or from a backup, so its
-    /// key does not make it a duplicate.
-    is_exempt: bool,
-    /// The message was delayed, or is a dead letter.
-    is_forwarded: bool,
+    origin: Origin,
 }
 
-/// Follows the keys that were in the window when the upgrade from 0.4.0 was finalised. Their messages
-/// may have been delivered without a mark, and be returning after a delay. No publish has an empty key.
-static END_OF_UNMARKED: LazyLock<MessageKey> = LazyLock::new(|| MessageKey::new(b""));
+/// Where a message comes from, which decides whether a known key makes it a duplicate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Origin {
+    Publisher,
+    /// It may be the only copy, returning to this queue from another or from a backup.
+    Returning,
+    /// It has waited since this time. It is a consumer's retry, and the only copy, if the message with
+    /// its key had been delivered by then.
+    Delayed(Timestamp),
+}
 
 impl PublishKey {
     /// Returns `None` if the header is missing, void or empty.
@@ -50,10 +56,14 @@ impl PublishKey {
         let headers = publish.message.headers()?;
         let key = table::get(headers, &settings.header)?.as_key().filter(|key| !key.is_empty())?;
         // From version 2, the publisher's node reads `x-death`, because it knows the queue's name.
-        let is_exempt = !matches!(publish.admission, Admission::Normal | Admission::Expendable)
-            || publish.restored.is_some()
-            || (version < V2 && table::get(headers, "x-death").is_some());
-        Some(Self { key: MessageKey::new(&key), is_exempt, is_forwarded: publish.is_forwarded })
+        let has_died = || version < V2 && table::get(headers, "x-death").is_some();
+        let origin = match publish.admission {
+            _ if publish.restored.is_some() || has_died() => Origin::Returning,
+            Admission::Delayed { published_by } => Origin::Delayed(published_by),
+            Admission::Normal | Admission::Expendable if !publish.is_forwarded => Origin::Publisher,
+            _ => Origin::Returning,
+        };
+        Some(Self { key: MessageKey::new(&key), origin })
     }
 }
 
@@ -62,14 +72,14 @@ impl PublishKey {
 #[serde(from = "VecDeque<(Timestamp, MessageKey)>")]
 pub(super) struct RecentKeys {
     #[serde(skip)]
-    keys: BTreeSet<MessageKey>,
+    keys: BTreeMap<MessageKey, Timestamp>,
     /// Each key with the time at which it was accepted, oldest first.
     order: VecDeque<(Timestamp, MessageKey)>,
 }
 
 impl From<VecDeque<(Timestamp, MessageKey)>> for RecentKeys {
     fn from(order: VecDeque<(Timestamp, MessageKey)>) -> Self {
-        Self { keys: order.iter().map(|(_, key)| *key).collect(), order }
+        Self { keys: order.iter().map(|(at, key)| (*key, *at)).collect(), order }
     }
 }
 
@@ -80,7 +90,8 @@ impl RecentKeys {
 
     /// Adds a key. A key that is already present keeps its age.
     fn insert(&mut self, now: Timestamp, key: MessageKey) {
-        if self.keys.insert(key) {
+        if let Entry::Vacant(entry) = self.keys.entry(key) {
+            entry.insert(now);
             self.order.push_back((now, key));
         }
     }
@@ -103,7 +114,7 @@ impl RecentKeys {
 impl QueueStateMachine {
     /// The number of keys that currently make a publish a duplicate.
     pub(super) fn deduplication_key_count(&self) -> u64 {
-        (self.recent_keys.len() + self.keys.len()) as u64
+        if self.window().is_some() { self.recent_keys.len() as u64 } else { self.keys.len() as u64 }
     }
 
     pub(super) fn deduplication(&self) -> Option<&Deduplication> {
@@ -126,37 +137,36 @@ impl QueueStateMachine {
         self.deduplication()?.window
     }
 
-    pub(super) fn raise_version(&mut self, next: u8) {
-        if self.version < V2 && next >= V2 && self.recent_keys.len() > 0 {
-            self.recent_keys.insert(self.timestamp, *END_OF_UNMARKED);
-        }
-        self.version = self.version.max(next);
-    }
-
-    pub(super) fn is_duplicate(
-        &self,
-        PublishKey { key, is_exempt, is_forwarded }: PublishKey,
-    ) -> bool {
-        let has_unmarked = || self.version < V2 || self.recent_keys.keys.contains(&END_OF_UNMARKED);
-        if is_exempt || (is_forwarded && has_unmarked()) {
-            return false;
-        }
-        if self.window().is_some() {
-            return self.recent_keys.keys.contains(&key);
-        }
+    pub(super) fn is_duplicate(&self, PublishKey { key, origin }: PublishKey) -> bool {
+        let accepted_at = self.recent_keys.keys.get(&key);
         // A message that will no longer be delivered cannot stand in for the new one.
-        self.keys.get(key).and_then(|seq| self.queue()?.message_meta(seq)).is_some_and(|original| {
-            original.dead_letter_reason.is_none()
-                && original.expires_at.is_none_or(|expires_at| expires_at > self.timestamp)
-        })
+        let original = || {
+            self.queue()?.message_meta(self.keys.get(key)?).filter(|original| {
+                original.dead_letter_reason.is_none()
+                    && original.expires_at.is_none_or(|expires_at| expires_at > self.timestamp)
+            })
+        };
+        match (origin, self.window()) {
+            (Origin::Returning, _) => false,
+            (Origin::Publisher, Some(_)) => accepted_at.is_some(),
+            (Origin::Publisher, None) => original().is_some(),
+            (Origin::Delayed(_), Some(_)) if accepted_at.is_none() => false,
+            (Origin::Delayed(published_by), _) => {
+                accepted_at.is_some_and(|at| published_by + CLOCK_MARGIN < *at)
+                    || original().is_some_and(|original| !original.delivered)
+            }
+        }
     }
 
-    /// Records the key of the accepted message `seq`.
-    pub(super) fn remember_key(&mut self, PublishKey { key, .. }: PublishKey, seq: Seq) {
-        if self.window().is_some() {
+    /// Records the key of the accepted message `seq`. A window also follows a delayed message until it
+    /// leaves, because a repeat of its publish will arrive late too.
+    pub(super) fn remember_key(&mut self, PublishKey { key, origin }: PublishKey, seq: Seq) {
+        let has_window = self.window().is_some();
+        if has_window {
             self.recent_keys.insert(self.timestamp, key);
             self.trim_window();
-        } else {
+        }
+        if !has_window || (matches!(origin, Origin::Delayed(_)) && self.queue().is_some()) {
             self.keys.insert(key, seq);
         }
     }

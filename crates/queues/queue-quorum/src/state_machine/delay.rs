@@ -14,6 +14,7 @@ use message::delay::DelayRequest;
 use message::properties::MessageExt as _;
 use model::cursor::Cursor;
 use model::id::{ConsumerId, QueueId, Seq};
+use model::message::Message;
 use model::packed::{PackedMap, Row};
 use model::time::{Millis, Timestamp};
 use queue_core::effect::DeadLetterReason;
@@ -445,5 +446,12 @@ impl Backlog for DelayStore {
 
     fn totals(&self) -> MessageTotals {
         MessageTotals { messages: self.due.len(), bytes: self.due.bytes }
+    }
+
+    fn arrived_by(&self, seq: Seq, message: &Message, _: Timestamp) -> Option<Timestamp> {
+        let DelayRequest::Schedule { delay, .. } = DelayRequest::parse(message.headers()?)? else {
+            return None;
+        };
+        self.due.get(seq)?.due_at.0.checked_sub(delay.0).map(Timestamp)
     }
 }

@@ -239,6 +239,11 @@ pub enum Admission {
     MovedIfRoom,
     /// Like `MovedIfRoom`, for a dead letter that returns to the front of its group.
     Replayed,
+    /// It has only waited since this time, or an earlier one, for a delay or a TTL. It is a duplicate
+    /// unless a consumer may have published it as a retry. Sent from cluster version 2 on.
+    Delayed {
+        published_by: Timestamp,
+    },
 }
 
 impl Admission {
@@ -250,7 +255,7 @@ impl Admission {
     /// The command that adds `message` to a classic or quorum queue.
     pub fn command(self, message: NewMessage) -> CoreCommand {
         match self {
-            Self::Normal | Self::Moved => CoreCommand::Enqueue(message),
+            Self::Normal | Self::Moved | Self::Delayed { .. } => CoreCommand::Enqueue(message),
             Self::Expendable => CoreCommand::EnqueueExpendable(message),
             Self::MovedIfRoom => CoreCommand::EnqueueIfRoom(message),
             Self::Replayed => CoreCommand::EnqueueReplayed(message),

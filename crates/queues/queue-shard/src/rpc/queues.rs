@@ -134,15 +134,17 @@ impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
         let is_forwarded = enqueue.is_forwarded();
         let is_moved = publisher.connection.is_some_and(|it| it.policy().moves_messages);
         let is_old = || cx.cluster.cluster_version() < V2;
-        let may_return = || match proxy.spec.settings.deduplication() {
-            Some(settings) if !(is_forwarded && is_old()) => {
-                let message = enqueue.content.message();
-                returning::may_return(message, is_forwarded, &proxy.spec.name, settings)
-            }
-            _ => is_forwarded,
+        let may_return = || {
+            let (name, settings) = (&proxy.spec.name, proxy.spec.settings.deduplication());
+            settings.map(|it| returning::may_return(enqueue.content.message(), name, it))
         };
         let admission = match enqueue.admission {
-            Admission::Normal if is_moved || may_return() => Admission::Moved,
+            Admission::Normal if is_moved || is_forwarded || may_return() == Some(true) => {
+                Admission::Moved
+            }
+            Admission::Delayed { .. } if may_return() != Some(false) || is_old() => {
+                Admission::Moved
+            }
             admission if admission.needs_room() && is_old() => Admission::Moved,
             admission => admission,
         };

@@ -148,23 +148,36 @@ fn a_death_header_exempts_a_message_only_in_cluster_version_1() {
     }
 }
 
+/// Whether the queue keeps a delayed message that was published by the time `published_by`.
+fn keeps_delayed(fixture: &mut Fixture, published_by: u64) -> bool {
+    let QueueCommand::Publish(it) = keyed("a") else { unreachable!() };
+    let admission = Admission::Delayed { published_by: Timestamp(published_by) };
+    let publish = PublishedMessage { is_forwarded: true, admission, ..it };
+    let outputs = fixture.apply_next(A, &[QueueCommand::Publish(publish)]);
+    outputs.iter().any(|output| matches!(output, Output::Stored { .. }))
+}
+
 #[test]
-fn delayed_messages_are_exempt_while_the_window_has_keys_from_before_the_upgrade() {
-    let mut fixture = Fixture::with_settings(&settings(Some((3, None))));
-    let arrives = |fixture: &mut Fixture, key| {
-        let QueueCommand::Publish(it) = keyed(key) else { unreachable!() };
-        let before = fixture.machine.queue().unwrap().ready_count();
-        fixture
-            .apply_next(A, &[QueueCommand::Publish(PublishedMessage { is_forwarded: true, ..it })]);
-        fixture.machine.queue().unwrap().ready_count() > before
-    };
-    fixture.machine.version = INITIAL;
-    assert_eq!(fixture.enqueued("a"), "a");
-    fixture.apply_internal(QueueCommand::Version(LATEST));
+fn delayed_copy_is_a_duplicate_until_the_original_is_delivered() {
+    for window in [None, Some((9, None))] {
+        let mut fixture = Fixture::with_settings(&settings(window));
+        assert!(keeps_delayed(&mut fixture, 0));
+        fixture.reload();
+        assert!(!keeps_delayed(&mut fixture, 5));
+        fixture.apply_next(A, &[consume(A, 1, 1)]);
+        assert!(keeps_delayed(&mut fixture, 5), "the consumer may have published it");
+    }
+}
+
+#[test]
+fn delayed_copy_is_a_duplicate_if_it_was_published_before_the_original_arrived() {
+    let mut fixture = Fixture::with_settings(&settings(Some((9, None))));
+    fixture.machine.timestamp = Timestamp(60_000);
+    assert!(keeps_delayed(&mut fixture, 0));
+    fixture.apply_next(A, &[consume(A, 1, 1), settle(Some(1), 1, Outcome::Accept)]);
     fixture.reload();
-    assert!(arrives(&mut fixture, "a"));
-    assert_eq!(fixture.enqueued("abcd"), "bcd");
-    assert!(!arrives(&mut fixture, "d"));
+    assert!(!keeps_delayed(&mut fixture, 58_000));
+    assert!(keeps_delayed(&mut fixture, 59_500), "the clocks of two nodes differ slightly");
 }
 
 #[test]

@@ -309,6 +309,15 @@ fn commands_match_golden() {
     commands.push(C::RunAhead { consumer: ConsumerId(5), count: 128 });
     commands.push(C::TakeBack { consumer: ConsumerId(5), seen: vec![(Seq(3), Seq(4))] });
     commands.extend(job_commands());
+    commands.push(C::Publish(PublishedMessage {
+        persistent: true,
+        priority: None,
+        ttl: None,
+        restored: None,
+        is_forwarded: true,
+        admission: Admission::Delayed { published_by: Timestamp(7) },
+        message: golden::sample_message(),
+    }));
     // `Invalid` has no encoding of its own.
     golden::assert_covers! { commands;
         C::Publish(..), C::Settle { .. }, C::Sent { .. }, C::Limit { .. }, C::Grant { .. },
