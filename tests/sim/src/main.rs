@@ -35,6 +35,7 @@ mod delayed;
 mod entropy;
 mod faults;
 mod host;
+mod links;
 mod mqtt;
 mod network;
 mod operator;

@@ -32,6 +32,8 @@ pub(crate) struct Plan {
     pub(crate) replaces_nodes: bool,
     /// Whether the run includes a queue with one fast consumer.
     pub(crate) has_sole_consumer: bool,
+    /// Whether the run includes links of AMQP 1.0.
+    pub(crate) has_links: bool,
     /// The seed of the delayed-message workload, if the run includes it.
     pub(crate) delayed_seed: Option<u64>,
     /// The seed of the shovel workload, if the run includes it.
@@ -112,6 +114,7 @@ impl Plan {
             classic_copies,
             replaces_nodes,
             has_sole_consumer: one_in(3),
+            has_links: SimRng((!seed).rotate_left(56) ^ u64::from_be_bytes(*b"amqp-1.0")).one_in(2),
             delayed_seed: delayed_rng.one_in(3).then(|| delayed_rng.next_u64()),
             shovel_seed: shovel_rng.one_in(3).then(|| shovel_rng.next_u64()),
             deduplication_seed: key_rng.one_in(3).then(|| key_rng.next_u64()),

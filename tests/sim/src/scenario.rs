@@ -4,7 +4,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use futures_util::future::{join_all, join3, join5};
+use futures_util::future::{join_all, join4, join5};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
@@ -17,6 +17,7 @@ use crate::definitions::Definitions;
 use crate::delayed::DelayedFlow;
 use crate::entropy::{one_in, pick, sleep_up_to};
 use crate::faults::{self, Fault};
+use crate::links::LinkFlow;
 use crate::mqtt::MqttFlow;
 use crate::operator::{JOURNAL, Operator, QueueKind, eventually, health_check, node_name};
 use crate::plan::Plan;
@@ -66,6 +67,7 @@ async fn run_workloads(operator: &Operator) {
     let stream = Box::pin(StreamFlow::declare(operator)).await;
     let mqtt = Box::pin(MqttFlow::declare(operator)).await;
     let stomp = Box::pin(StompFlow::declare(operator)).await;
+    let links = Box::pin(LinkFlow::declare(operator)).await;
     let work_queues = Box::pin(WorkQueueFlow::declare(operator)).await;
     let tenants = Box::pin(TenantFlow::declare(operator)).await;
     let auto_ack = Box::pin(AutoAckFlow::declare(operator)).await;
@@ -96,7 +98,8 @@ async fn run_workloads(operator: &Operator) {
         repeat(operator, &has_revocations, async |node| {
             workload::revoke_access(operator, node, "restricted").await
         }),
-        join3(
+        join4(
+            join_all(links.iter().map(LinkFlow::run)),
             join_all(delayed.iter().map(DelayedFlow::run)),
             join_all(tenants.iter().map(TenantFlow::run)),
             join_all(sole_consumer.iter().map(SoleConsumerFlow::run)),
@@ -151,11 +154,18 @@ async fn run_workloads(operator: &Operator) {
         if let Some(sole_consumer) = &sole_consumer {
             sole_consumer.is_publishing.set(false);
         }
+        if let Some(links) = &links {
+            links.is_publishing.set(false);
+        }
         if let Some(stream) = &stream {
             stream.is_publishing.set(false);
             // Before the redundancy check, whose node failure would reconnect a stuck reader.
             operator.wait_until_healthy().await;
             Box::pin(stream.check_progress()).await;
+        }
+        if let Some(links) = &links {
+            operator.wait_until_healthy().await;
+            Box::pin(links.check_drains()).await;
         }
         if let Some(auto_ack) = &auto_ack {
             // Before the redundancy check, whose node failure would excuse a loss.
@@ -173,6 +183,9 @@ async fn run_workloads(operator: &Operator) {
         }
         if let Some(stream) = &stream {
             Box::pin(stream.check_outcome()).await;
+        }
+        if let Some(links) = &links {
+            Box::pin(links.check_outcome()).await;
         }
         if let Some(stomp) = &stomp {
             Box::pin(stomp.check_outcome()).await;

@@ -19,6 +19,8 @@ use crate::mqtt::{CloseSession, OpenSession, StoredSession};
 
 /// How the name starts of the queue that a STOMP subscription binds to an exchange.
 pub const STOMP_SUBSCRIPTION_PREFIX: &str = "stomp-subscription-";
+/// The same for a link of AMQP 1.0.
+pub const LINK_SUBSCRIPTION_PREFIX: &str = "amqp-subscription-";
 
 /// A channel number, 1 to the negotiated maximum.
 pub type ChannelId = u16;
@@ -39,6 +41,8 @@ pub enum Request {
         /// The virtual host, if authentication backends are to know it.
         vhost: Option<String>,
     },
+    /// Describes a client that sends its properties after the login. Precedes `Open`. No reply.
+    Identify { protocol: &'static str, client_properties: FieldTable },
     /// `connection.open`. Answered by [`Reply::Done`] or an error.
     Open { vhost: String },
     /// `connection.update-secret` renews credentials. Answered by [`Reply::Done`] or an error.
@@ -70,6 +74,14 @@ pub enum Request {
     Unbind(Binding),
     /// Answered by [`Reply::QueueDeclared`] or an error.
     QueueDeclare(QueueDeclare),
+    /// Like `QueueDeclare`, but answered by [`Reply::Queue`].
+    InspectQueue(QueueDeclare),
+    /// Finds the bindings that equal this one but for their arguments. Answered by [`Reply::Bindings`] or
+    /// an error.
+    ListBindings(Binding),
+    /// Checks that messages may be published to an exchange, and that a queue exists. Answered by
+    /// [`Reply::Done`] or an error.
+    CheckTarget { exchange: String, queue: Option<String> },
     /// Answered by [`Reply::Count`] or an error.
     QueuePurge { channel: ChannelId, queue: String },
     /// Answered by [`Reply::Count`] or an error.
@@ -81,7 +93,7 @@ pub enum Request {
         /// Refuse if the queue has ready messages.
         if_empty: bool,
     },
-    /// Answered by [`Reply::Consuming`] or an error.
+    /// Answered by [`Reply::Consuming`], [`Reply::Linked`] or an error.
     Consume(Consume),
     /// Cancels a consumer; its deliveries stay unsettled. Answered by [`Reply::Done`], after which
     /// the consumer gets no more deliveries.
@@ -122,13 +134,16 @@ pub enum Request {
     /// Switches an existing consumer to [`Flow::Granted`] because a global prefetch count was set
     /// on its channel. No reply.
     RequireGrants { consumer: ConsumerId, queue: QueueId },
-    /// Allows `count` more deliveries to a consumer with [`Flow::Granted`]. No reply.
+    /// Allows `count` more deliveries to a consumer with [`Flow::Granted`] or [`Flow::Link`]. No reply.
     Grant {
         consumer: ConsumerId,
         queue: QueueId,
         /// The queue returns unused slots with [`Event::GrantUnused`].
         count: u32,
     },
+    /// Asks for the unused grants of a consumer with [`Flow::Link`]. With `drain`, the queue first uses
+    /// them for its available messages. No reply.
+    Reclaim { consumer: ConsumerId, queue: QueueId, drain: bool },
     /// The client sent `connection.close`. The broker must delete the connection's exclusive queues
     /// before replying with [`Reply::Done`], which triggers `close-ok`.
     Closing,
@@ -167,6 +182,8 @@ impl Request {
                 | Self::Settle { .. }
                 | Self::RequireGrants { .. }
                 | Self::Grant { .. }
+                | Self::Reclaim { .. }
+                | Self::Identify { .. }
                 | Self::ConsumerEnded { .. }
                 | Self::ChannelClosed { .. }
                 | Self::CloseSession(_)
@@ -242,7 +259,7 @@ pub struct QueueDeclare {
 }
 
 /// `queue.bind`, `queue.unbind`, `exchange.bind`, `exchange.unbind`.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Binding {
     pub channel: ChannelId,
     /// The source exchange.
@@ -281,6 +298,9 @@ pub enum Flow {
     Prefetch(u16),
     /// Each delivery needs a grant from the session (`basic.qos` with `global=true`).
     Granted,
+    /// Each delivery needs a grant, which the queue keeps until [`Request::Reclaim`]. The session settles
+    /// every delivery, also with `no_ack`. From cluster version 2.
+    Link,
 }
 
 impl Flow {
@@ -310,6 +330,12 @@ impl Publish {
         self.options.as_ref().is_some_and(|options| options.retain)
     }
 
+    /// See [`PublishOptions::is_scheduled`].
+    #[inline]
+    pub fn is_scheduled(&self) -> bool {
+        self.options.as_ref().is_some_and(|options| options.is_scheduled)
+    }
+
     /// Whether the publish deletes the retained message of its topic.
     pub fn deletes_retained(&self) -> bool {
         self.is_retained() && self.message.body().is_empty()
@@ -324,6 +350,8 @@ pub struct PublishOptions {
     /// Also store the message as the retained message of its topic; an empty body deletes that.
     /// Needs `ClientSession::authorize_and_publish`.
     pub retain: bool,
+    /// Route the message only after its `x-delay`, whatever the type of its exchange.
+    pub is_scheduled: bool,
     /// See [`model::mqtt::alternative_keys`]. They select only the queues of MQTT subscriptions.
     pub alternative_keys: Vec<String>,
 }
@@ -394,6 +422,15 @@ pub enum Reply {
         /// The acknowledgement timeout, which the session enforces after `basic.cancel`.
         timeout: Option<Millis>,
     },
+    /// Like `Consuming`, for [`Flow::Link`].
+    Linked {
+        consumer: ConsumerId,
+        queue: QueueId,
+        source: LinkSource,
+    },
+    Queue(Box<QueueDetails>),
+    /// The arguments of each binding.
+    Bindings(Vec<FieldTable>),
     /// `basic.get`: a message, or `None` if the queue is empty.
     Get(Option<FetchedMessage>),
     Session(Box<StoredSession>),
@@ -405,6 +442,30 @@ pub enum Reply {
     /// Whether the message may be sent, or why it must be discarded.
     Checked(Result<(), DiscardReason>),
     Refused(Error),
+}
+
+/// What a consumer with [`Flow::Link`] reads.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum LinkSource {
+    Queue,
+    /// A delivery that is returned does not come again.
+    Stream,
+    /// The direct replies to this name. They need no grants, and cannot be returned.
+    Replies(String),
+}
+
+/// A queue, its nodes and its counts.
+#[derive(Debug)]
+pub struct QueueDetails {
+    pub declaration: QueueDeclare,
+    /// Whether the request has created it.
+    pub is_new: bool,
+    pub kind: &'static str,
+    pub leader: Option<String>,
+    pub replicas: Vec<String>,
+    /// Ready messages.
+    pub messages: u32,
+    pub consumers: u32,
 }
 
 /// The result of a successful `basic.get`.

@@ -133,7 +133,8 @@ impl ClientProtocol {
     pub fn has_bound(self, queue: &str) -> bool {
         match self {
             Self::Stomp => queue.starts_with(crate::request::STOMP_SUBSCRIPTION_PREFIX),
-            Self::Amqp | Self::Mqtt => false,
+            Self::Amqp => queue.starts_with(crate::request::LINK_SUBSCRIPTION_PREFIX),
+            Self::Mqtt => false,
         }
     }
 }

@@ -191,7 +191,8 @@ impl<'a> Properties<'a> {
     /// If a short string is longer than 255 bytes.
     pub fn encode(&self) -> Vec<u8> {
         let mut flags = 0_u16;
-        let mut out = vec![0, 0];
+        let mut out = Vec::with_capacity(128 + self.headers.map_or(0, <[u8]>::len));
+        out.extend([0, 0]);
         macro_rules! put {
             ($value:ident short_bytes) => {
                 out.push(u8::try_from($value.len()).expect("a short string has at most 255 bytes"));

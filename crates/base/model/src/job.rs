@@ -11,6 +11,8 @@ use crate::id::{ConsumerId, Seq};
 pub const ERROR_HEADER: &str = "x-last-error";
 /// A longer error text is truncated.
 pub const MAX_ERROR_BYTES: usize = 1024;
+/// The longest time for which a worker can postpone a job.
+pub const MAX_DELAY_MS: u32 = 30 * 24 * 3_600_000;
 /// The most messages of a delayed exchange that one command makes due.
 pub const MAX_ENDED_DELAYS: usize = 4096;
 

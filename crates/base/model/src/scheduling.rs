@@ -167,6 +167,8 @@ pub enum GroupBy {
 }
 
 impl GroupBy {
+    /// The `group-id` of AMQP 1.0, which is stored as `app_id`.
+    pub const GROUP_ID: &str = "property:group_id";
     const NAMED: [(Self, &str); 5] = [
         (Self::RoutingKey, "routing-key"),
         (Self::CorrelationId, "property:correlation_id"),
@@ -179,6 +181,7 @@ impl GroupBy {
     pub fn parse(text: &str) -> Option<Self> {
         match text.strip_prefix("header:") {
             Some(name) => (1..=255).contains(&name.len()).then(|| Self::Header(name.to_owned())),
+            None if text == Self::GROUP_ID => Some(Self::AppId),
             None => Self::NAMED.into_iter().find_map(|(by, name)| (name == text).then_some(by)),
         }
     }

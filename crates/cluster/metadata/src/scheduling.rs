@@ -41,8 +41,7 @@ const ON_DEAD_LETTER: &str = "group-on-dead-letter";
 pub(crate) const HISTORY_LENGTH: &str = "history-length";
 
 /// The settings for which [`needs_version_2`] holds.
-pub(crate) const V2_SETTINGS: &str =
-    "history-length, group-on-dead-letter, fractional multipliers and rates for other periods";
+pub(crate) const V2_SETTINGS: &str = "history-length, group-on-dead-letter, group_id, fractional multipliers and rates for other periods";
 
 /// The jitter of a back-off that has a multiplier.
 const DEFAULT_JITTER_PERCENT: u8 = 20;
@@ -84,7 +83,7 @@ impl Display for Values {
             ),
             Self::GroupBy => f.write_str(
                 "header:NAME, routing-key, property:correlation_id, property:type, \
-                 property:app_id or property:user_id",
+                 property:app_id, property:group_id or property:user_id",
             ),
             Self::Either(first, second) => write!(f, "{first} or {second}"),
         }
@@ -213,6 +212,7 @@ fn is_from_version_2(key: &str, value: &Value) -> bool {
     match key {
         MULTIPLIER => !value.is_u64() && to_multiplier(value).is_some(),
         RATE | GROUP_RATE => to_rate(value).and(value.as_str()).is_some_and(is_new_rate),
+        GROUP_BY => value == GroupBy::GROUP_ID,
         key => key == ON_DEAD_LETTER || key == HISTORY_LENGTH,
     }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use admin_api::version::{PRODUCT_VERSION, RABBITMQ_VERSION};
+use amq_protocol_types::AMQPValue;
 use amqp::config::{SessionConfig, server_properties};
 use client_api::mailbox::Mailbox;
 use client_api::mqtt::SessionExpiry;
@@ -11,7 +12,7 @@ use client_api::session::BoxFuture;
 use client_api::status::{ClientProtocol, SaslMechanism};
 use config::transport::ClientListener;
 use config::{Config, Limits};
-use connection_driver::driver::{CloseSummary, Connection};
+use connection_driver::driver::{Alternative, CloseSummary, Connection};
 use connection_driver::listener::{ConnectionHandler, PeerInfo};
 use connection_driver::login::ImplicitLogin;
 use connection_driver::protocol;
@@ -19,6 +20,7 @@ use connection_driver::session::Session;
 use connection_driver::websocket::WebSocketConfig;
 use gateway::{ClientEndpoint, Gateway};
 use metadata::objects::queue::QueueKind;
+use model::version::V2;
 use parking_lot::Mutex;
 use queue_shard::connection_handle::ConnectionHandle;
 use queue_shard::event_sink::EventSink;
@@ -38,10 +40,13 @@ pub(crate) struct Acceptor {
 
 impl Acceptor {
     pub(crate) fn new(node: Arc<Node>, listener: ClientListener) -> Self {
-        let Config { web_mqtt, web_stomp, .. } = &node.config;
+        let Config { web_amqp, web_mqtt, web_stomp, .. } = &node.config;
         let (subprotocol, path, origins) = match listener.protocol {
             ClientProtocol::Mqtt => (mqtt::SUBPROTOCOL, &web_mqtt.path, &web_mqtt.allow_origins),
-            _ => (stomp::SUBPROTOCOL, &web_stomp.path, &web_stomp.allow_origins),
+            ClientProtocol::Amqp => (amqp10::SUBPROTOCOL, &web_amqp.path, &web_amqp.allow_origins),
+            ClientProtocol::Stomp => {
+                (stomp::SUBPROTOCOL, &web_stomp.path, &web_stomp.allow_origins)
+            }
         };
         let websocket = listener.is_websocket.then(|| WebSocketConfig {
             subprotocol,
@@ -51,7 +56,8 @@ impl Acceptor {
         Self { node, listener, websocket, amqp: Mutex::default() }
     }
 
-    fn session(&self, client: &ClientEndpoint, is_cross_site: bool) -> Box<dyn Session> {
+    /// Returns `None` if the client's protocol is not available yet.
+    fn session(&self, client: &ClientEndpoint, is_cross_site: bool) -> Option<Box<dyn Session>> {
         let (config, limits, seed) = (&self.node.config, *self.node.limits.lock(), rand::random());
         let implicit_login = |certificate_login: bool, allow_anonymous: bool| {
             if is_cross_site {
@@ -64,7 +70,10 @@ impl Acceptor {
                 ImplicitLogin::Disabled
             }
         };
-        match self.listener.protocol {
+        Some(match self.listener.protocol {
+            ClientProtocol::Amqp if self.listener.is_websocket => {
+                amqp10_session(&self.node, &self.amqp_config(limits), is_cross_site)?
+            }
             ClientProtocol::Amqp => amqp::session::Session::boxed(self.amqp_config(limits), seed),
             ClientProtocol::Stomp => {
                 let stomp = &config.stomp;
@@ -98,7 +107,18 @@ impl Acceptor {
                 };
                 mqtt::Session::boxed(config, seed)
             }
+        })
+    }
+
+    /// Lets a listener of AMQP 0.9.1 serve AMQP 1.0 too.
+    fn alternative(&self) -> Option<Alternative> {
+        if self.listener.protocol != ClientProtocol::Amqp || self.listener.is_websocket {
+            return None;
         }
+        let (node, config) = (Arc::clone(&self.node), self.amqp_config(*self.node.limits.lock()));
+        Some(Box::new(move |header| {
+            amqp10::is_protocol_header(header).then(|| amqp10_session(&node, &config, false))?
+        }))
     }
 
     /// The virtual host that a global parameter assigns to an MQTT client's certificate or port.
@@ -138,6 +158,38 @@ impl Acceptor {
     }
 }
 
+/// Returns `None` until the upgrade is finalised, because older nodes know no link credit.
+fn amqp10_session(
+    node: &Node,
+    amqp: &SessionConfig,
+    is_cross_site: bool,
+) -> Option<Box<dyn Session>> {
+    if let Err(refusal) = node.router.state().require_version(V2, "connections of AMQP 1.0") {
+        tracing::warn!(reason = refusal.text, "connection refused");
+        return None;
+    }
+    let is_offered = |mechanism: &SaslMechanism| match mechanism {
+        SaslMechanism::Plain => true,
+        SaslMechanism::Amqplain => false,
+        SaslMechanism::External | SaslMechanism::Anonymous => !is_cross_site,
+    };
+    let mut properties = amqp.server_properties.inner().clone();
+    properties.remove("capabilities");
+    properties.insert(
+        "node".into(),
+        AMQPValue::LongString(node.gateway.config.node_name.as_str().into()),
+    );
+    let config = amqp10::Config {
+        limits: amqp.limits,
+        max_sessions: amqp.channel_max,
+        heartbeat: amqp.heartbeat,
+        mechanisms: amqp.mechanisms.iter().copied().filter(is_offered).collect(),
+        vhost: node.config.first_boot.vhost.clone(),
+        properties: properties.into(),
+    };
+    Some(amqp10::Connection::boxed(config, rand::random()))
+}
+
 fn session_limits(config: &Config, limits: &Limits) -> protocol::Limits {
     protocol::Limits {
         initial_frame_size: limits.initial_frame_size,
@@ -168,7 +220,7 @@ impl ConnectionHandler for Acceptor {
             certificate_user: certificate
                 .and_then(|tls| self.node.config.tls.certificate_user(tls)),
         };
-        let session = self.session(&endpoint, peer.is_cross_site);
+        let session = self.session(&endpoint, peer.is_cross_site)?;
         let mailbox = Mailbox::new();
         let sink = EventSink::new(mailbox.clone());
         let record = self
@@ -180,6 +232,7 @@ impl ConnectionHandler for Acceptor {
             broker: Box::new(Gateway::new(Arc::clone(&self.node.gateway), record)),
             mailbox,
             session,
+            alternative: self.alternative(),
             memory: self.node.memory.clone(),
         })
     }

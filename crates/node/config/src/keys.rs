@@ -136,12 +136,17 @@ settings! {
     }
 
     listeners: Listeners in "listeners." {
-        /// Listen addresses for AMQP 0.9.1 without TLS. [::]:PORT accepts IPv6 and IPv4, unless the
+        /// Listen addresses for AMQP without TLS. [::]:PORT accepts IPv6 and IPv4, unless the
         /// list also has an IPv4 address with that port.
         amqp: Vec<Address> = "0.0.0.0:5672", ADDRESSES;
-        /// Listen addresses for AMQP 0.9.1 over TLS (usually port 5671). Requires tls.certificate
+        /// Listen addresses for AMQP over TLS (usually port 5671). Requires tls.certificate
         /// and tls.key.
         amqps: Vec<Address> = "none", ADDRESSES;
+        /// Listen addresses for AMQP 1.0 over WebSocket (usually port 15678).
+        web_amqp: Vec<Address> = "none", ADDRESSES;
+        /// Listen addresses for AMQP 1.0 over WebSocket with TLS (usually port 15677). Requires
+        /// tls.certificate and tls.key.
+        web_amqps: Vec<Address> = "none", ADDRESSES;
         /// Listen addresses for MQTT without TLS (usually port 1883).
         mqtt: Vec<Address> = "none", ADDRESSES;
         /// Listen addresses for MQTT over TLS (usually port 8883). Requires tls.certificate and
@@ -570,6 +575,13 @@ settings! {
         allow_origins: Vec<String> = [], list(&[]);
     }
 
+    web_amqp: WebAmqp in "web_amqp." {
+        /// Path of the WebSocket endpoint.
+        path: String = "/ws", TEXT;
+        /// If not empty, the only origins whose pages may connect; see web_stomp.allow_origins.
+        allow_origins: Vec<String> = [], list(&[]);
+    }
+
     logins: Logins in "" {
         /// Users who may log in only from a loopback address, and never through proxy.trusted.
         loopback_users: Vec<String> = ["guest"], list(&[]);
@@ -726,8 +738,8 @@ settings! {
         /// Listeners on which connections from proxy.trusted must start with a PROXY protocol
         /// header, version 1 or 2. Other clients connect without one.
         protocol: Vec<String> = [], list(&[
-            "amqp", "amqps", "mqtt", "mqtts", "web_mqtt", "web_mqtts", "stomp", "stomps",
-            "web_stomp", "web_stomps", "http", "https",
+            "amqp", "amqps", "web_amqp", "web_amqps", "mqtt", "mqtts", "web_mqtt", "web_mqtts",
+            "stomp", "stomps", "web_stomp", "web_stomps", "http", "https",
         ]);
     }
 

@@ -32,7 +32,7 @@ use client_api::status::SaslMechanism;
 use error::{ConfigError, Origin};
 pub use keys::{
     ClassicQueues, Definitions, Discovery, Disk, Journal, Limits, Log, Memory, Mqtt, Node,
-    QuorumQueues, Reconciliation, Stomp, WebMqtt, WebStomp,
+    QuorumQueues, Reconciliation, Stomp, WebAmqp, WebMqtt, WebStomp,
 };
 use keys::{KEYS, Key, Settings};
 use management::config::{ManagementConfig, is_valid_cors_origin, is_valid_path_prefix};
@@ -98,6 +98,7 @@ pub struct Config {
     pub web_mqtt: WebMqtt,
     pub stomp: Stomp,
     pub web_stomp: WebStomp,
+    pub web_amqp: WebAmqp,
     /// `auth.*` and `loopback_users`
     pub auth: Auth,
     pub tls: Tls,
@@ -350,6 +351,7 @@ impl EffectiveConfig {
             web_mqtt,
             stomp,
             web_stomp,
+            web_amqp,
             log,
             ..
         } = settings;
@@ -371,6 +373,7 @@ impl EffectiveConfig {
         }
         for (table, path, origins) in [
             ("web_mqtt", &web_mqtt.path, &web_mqtt.allow_origins),
+            ("web_amqp", &web_amqp.path, &web_amqp.allow_origins),
             ("web_stomp", &web_stomp.path, &web_stomp.allow_origins),
         ] {
             if !path.starts_with('/') {
@@ -388,6 +391,7 @@ impl EffectiveConfig {
             web_mqtt,
             stomp,
             web_stomp,
+            web_amqp,
             node,
             data_dir: paths.data_dir,
             listeners,

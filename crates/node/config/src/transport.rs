@@ -130,6 +130,8 @@ impl Settings {
         let all = [
             ("amqp", "amqp", Amqp, &keys.amqp),
             ("amqps", "amqp/ssl", Amqp, &keys.amqps),
+            ("web_amqp", "http/web-amqp", Amqp, &keys.web_amqp),
+            ("web_amqps", "https/web-amqp", Amqp, &keys.web_amqps),
             ("mqtt", "mqtt", Mqtt, &keys.mqtt),
             ("mqtts", "mqtt/ssl", Mqtt, &keys.mqtts),
             ("web_mqtt", "http/web-mqtt", Mqtt, &keys.web_mqtt),

@@ -20,7 +20,7 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, BytesMut};
 use client_api::mailbox::Mailbox;
 use client_api::request::{Error, Event, Publish, Reply, Request, WrittenDeliveries};
-use client_api::session::{ClientSession, Hold};
+use client_api::session::{BoxFuture, ClientSession, Hold};
 use client_api::status::ConnectionStatus;
 use model::flow::{FlowCause, FlowReason};
 use model::time::Millis;
@@ -88,8 +88,14 @@ pub struct Connection {
     pub mailbox: Mailbox,
     /// A new session, whose clock starts at 0.
     pub session: Box<dyn Session>,
+    /// Present if the listener serves a second protocol.
+    pub alternative: Option<Alternative>,
     pub memory: MemoryBudget,
 }
+
+/// Takes the first eight bytes of a client, and returns the session for them if it is not the usual one.
+/// That one must not act on fewer bytes.
+pub type Alternative = Box<dyn FnOnce([u8; 8]) -> Option<Box<dyn Session>> + Send>;
 
 /// How a connection ended, for the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -119,7 +125,7 @@ pub fn serve<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
-    let Connection { broker, mailbox, mut session, memory } = connection;
+    let Connection { broker, mailbox, mut session, alternative, memory } = connection;
     if let Some(WebSocket { allows_text, .. }) = websocket {
         session.core_mut().outbox.framing = Framing::WebSocket { allows_text };
     }
@@ -127,7 +133,9 @@ where
         memory: ConnectionMemory::new(&memory, session.core().limits.message_size),
         parked_get: None,
         held: None,
+        release: None,
         session,
+        alternative,
         socket: Socket { stream: ReadAhead::new(stream), written_total: 0, unflushed: false },
         websocket,
         closure: None,
@@ -155,11 +163,14 @@ where
 
 struct Driver<S> {
     session: Box<dyn Session>,
+    alternative: Option<Alternative>,
     memory: ConnectionMemory,
     /// A request that waits for memory for the messages in its reply.
     parked_get: Option<Request>,
     /// A publish that the broker cannot accept yet. All later requests wait for it.
-    held: Option<Box<(Publish, Hold)>>,
+    held: Option<Box<Publish>>,
+    /// Completes when that publish, or those that the session has parked, may be offered again.
+    release: Option<BoxFuture<'static, ()>>,
     socket: Socket<S>,
     websocket: Option<WebSocket>,
     /// Set when the WebSocket has ended. The input before that is still processed.
@@ -257,6 +268,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
 
     /// Feeds time, events and input to the session and performs the resulting requests.
     async fn process_batch(&mut self) {
+        if let Some(header) = self.input.first_chunk()
+            && let Some(session) = self.alternative.take().and_then(|choose| choose(*header))
+        {
+            (self.session, self.trim_at) = (session, 0);
+        }
         let now = self.now();
         let is_throttled = self.is_throttled();
         // Probes are due only after a pause that has lasted from the end of the previous batch.
@@ -275,7 +291,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         self.backpressured = false;
         let has_large_input = self.input.len() > MAX_READ_AHEAD_BYTES;
         if let Some(held) = self.held.take().filter(|_| self.session.is_running()) {
-            self.publish_or_hold(held.0, now).await;
+            self.release = None;
+            self.publish_or_hold(*held, now).await;
         }
         while self.held.is_none()
             && let Some(request) = self.next_request()
@@ -283,7 +300,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
             match request {
                 Request::Publish(publish) => {
                     let channel = publish.channel;
-                    if !self.broker.can_publish_at_once(&publish) {
+                    // In an alarm, any other session has stopped reading before the publish.
+                    let must_park =
+                        self.session.core().alarm.is_some() && self.session.parks_publishes();
+                    if must_park || !self.broker.can_publish_at_once(&publish) {
                         self.publish_or_hold(publish, now).await;
                     } else if let Err(error) = self.broker.publish(publish) {
                         self.session.on_publish_refused(channel, error);
@@ -346,10 +366,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
     /// Performs a publish that may have to wait, or blocks the connection until the broker accepts it.
     async fn publish_or_hold(&mut self, publish: Publish, batch_started_at: u64) {
         let hold = self.broker.hold(&publish).await;
-        self.session.set_blocked(hold.as_ref().map(|hold| hold.cause.clone()));
-        if let Some(hold) = hold {
-            self.held = Some(Box::new((publish, hold)));
+        if let Some(Hold { cause, release }) = hold {
+            self.session.set_blocked(Some(cause));
+            self.release.get_or_insert(release);
+            if self.session.parks_publishes() {
+                return self.session.park(publish);
+            }
+            self.held = Some(Box::new(publish));
             return;
+        }
+        if self.release.is_none() {
+            self.session.set_blocked(None);
         }
         let channel = publish.channel;
         if let Err(error) = self.broker.authorize_and_publish(publish).await {
@@ -635,7 +662,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         woken |= had_output && !session.has_output() && session.resumes_when_written();
         woken |= mailbox.poll_take(cx, events, status_requests).is_ready();
         woken |= timer.poll(cx).is_ready();
-        woken |= self.held.as_mut().is_some_and(|held| held.1.release.as_mut().poll(cx).is_ready());
+        if self.release.take_if(|release| release.as_mut().poll(cx).is_ready()).is_some() {
+            woken = true;
+            if session.parks_publishes() {
+                session.set_blocked(None);
+                session.unpark();
+            }
+        }
         let io_state = IoState {
             read_total: self.read_total,
             written_total: self.socket.written_total,

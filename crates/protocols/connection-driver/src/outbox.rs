@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 
 use amqp_codec::output::{MAX_COPY_LEN, OutputBuffer};
-use bytes::{Buf, BufMut};
+use bytes::{Buf, BufMut, Bytes};
 use client_api::request::{Delivery, WrittenDeliveries};
 use model::message::Message;
 
@@ -117,6 +117,15 @@ impl Outbox {
             self.output.push(message.body_bytes());
         }
         self.output.tail().extend_from_slice(trailer);
+        self.record_frames(std::iter::once(self.queued_total() - start));
+    }
+
+    /// Appends one frame that contains a `part` of a message.
+    pub fn write_part(&mut self, head: &[u8], part: Bytes) {
+        let start = self.queued_total();
+        self.begin_frame(&[head, &part]);
+        self.output.tail().extend_from_slice(head);
+        self.output.push(part);
         self.record_frames(std::iter::once(self.queued_total() - start));
     }
 

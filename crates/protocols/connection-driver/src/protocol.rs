@@ -81,6 +81,23 @@ pub trait Protocol: Send {
     /// An alarm or a held publish has stopped the reading of this connection, or has ended (`None`).
     fn on_blocked(&mut self, _cause: Option<&FlowCause>) {}
 
+    /// Whether the session keeps the publishes that must wait, so that it can go on reading.
+    fn parks_publishes(&self) -> bool {
+        false
+    }
+
+    /// Takes back the most recently pulled publish until [`Self::unpark`]. It must count in
+    /// [`Self::input_usage`]. Called only if [`Self::parks_publishes`].
+    fn park(&mut self, _: Publish) {}
+
+    /// The parked publishes may be offered again, by [`Self::resume`].
+    fn unpark(&mut self) {}
+
+    /// Whether input is read although publishes are parked.
+    fn reads_while_blocked(&self) -> bool {
+        false
+    }
+
     // Output.
 
     /// Writes the output that was held back in order to coalesce it.
@@ -356,6 +373,11 @@ impl Core {
             "uncommitted transactions and incomplete messages of this connection exceed {limit} \
              bytes; commit more often or raise memory.limit"
         )))
+    }
+
+    /// Whether a session that has parked this many bytes may read more.
+    pub fn may_park(&self, bytes: u64) -> bool {
+        bytes < self.incoming_capacity / 8
     }
 
     /// Returns `prefix` followed by 22 random URL-safe characters.

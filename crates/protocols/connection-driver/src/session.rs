@@ -92,7 +92,7 @@ pub trait Session: Protocol {
     /// Whether an alarm or a held publish keeps the socket from being read. A closing connection is
     /// read again, so that the client's answer is received.
     fn is_blocked(&self) -> bool {
-        self.core().blocked_by.is_some() && self.is_running()
+        self.core().blocked_by.is_some() && self.is_running() && !self.reads_while_blocked()
     }
 
     /// Whether heartbeats are due regardless of their interval, because the socket is not read.

@@ -65,6 +65,11 @@ impl ClassicQueue {
                 let Some(Consumer { outbox, spec, .. }) = self.holders.consumer(id) else {
                     return;
                 };
+                let message = if redelivered && spec.flow == request::Flow::Link {
+                    queue_shard::delivery::with_failures(&message, delivery_count)
+                } else {
+                    message
+                };
                 if spec.acks.no_ack() {
                     self.stats.counters.delivered_no_ack += 1;
                 } else {

@@ -148,7 +148,8 @@ impl Holders {
         for (spec, subscription) in subscribed.chain(cancelled.map(|it| (Box::new(it), None))) {
             if let Some(client) = client.as_mut().filter(|it| it.local_boot() == spec.node_boot) {
                 let unsettled = queue.unsettled_deliveries(spec.consumer).map(|it| it.seq);
-                client.adopt_consumer(spec, subscription, unsettled);
+                let granted = queue.link_credit(spec.consumer);
+                client.adopt_consumer(spec, subscription, unsettled, granted);
             } else if let Some((outbox, _)) = subscription {
                 outboxes.release(outbox);
             }

@@ -246,6 +246,9 @@ impl ClassicQueues {
             QueueCommand::Grant { consumer, count } => {
                 queue.apply(cx, CoreCommand::Grant { consumer, count });
             }
+            QueueCommand::Reclaim { consumer, drain } => {
+                queue.apply(cx, CoreCommand::Reclaim { consumer, drain });
+            }
             QueueCommand::Credit { consumer, last } => {
                 queue.apply(cx, CoreCommand::Credit { consumer, last });
             }
@@ -409,6 +412,7 @@ impl QueueType for ClassicQueues {
                 }
             }
             QueueOp::View { reply_tx } => send_reply(reply_tx, self.view(cx, id)),
+            QueueOp::Leader { reply_tx } => send_reply(reply_tx, None),
             QueueOp::Browse(request) => {
                 if let Some(queue) = self.mark_dirty(cx, id) {
                     queue.browse(cx, *request);

@@ -351,7 +351,7 @@ impl ClassicQueues {
             C::Noop | C::Skipped | C::Progress(_) | C::ForgetKeys { .. } => ReplyTo::None,
             C::Offsets(_) | C::CancelDelayed { .. } | C::Configure(_) | C::Tick => ReplyTo::None,
             C::Forwarded(_) | C::Version(_) | C::Invalid { .. } => ReplyTo::None,
-            C::NodeRestarted { .. } | C::NodeLost { .. } => ReplyTo::None,
+            C::NodeRestarted { .. } | C::NodeLost { .. } | C::Reclaim { .. } => ReplyTo::None,
             C::RunAhead { .. } | C::TakeBack { .. } | C::Notes(_) => ReplyTo::None,
         };
         self.on_request(cx, queue, command, reply_to);

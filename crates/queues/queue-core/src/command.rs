@@ -42,8 +42,11 @@ pub enum Command {
     /// prefetch. It keeps its unsettled messages. No-op if the consumer is unknown.
     RequireGrants { consumer: ConsumerId },
     /// Allows a consumer that requires grants to take `count` messages. Slots that cannot be used
-    /// immediately are returned by `Effect::GrantUnused`.
+    /// immediately are returned by `Effect::GrantUnused`, unless the consumer has link credit.
     Grant { consumer: ConsumerId, count: u32 },
+    /// Returns the link credit of a consumer by `Effect::GrantUnused`. With `drain`, it is first used for
+    /// the messages that are available.
+    Reclaim { consumer: ConsumerId, drain: bool },
     /// Reports deliveries that were passed to the client's socket, freeing their share of the
     /// consumer's window. No-op if the consumer is unknown.
     Sent {
@@ -185,6 +188,7 @@ pub struct RestoredState {
 
 /// A consumer's ID and options.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "the fields are a stored format")]
 pub struct Subscription {
     /// IDs must not be reused.
     pub consumer: ConsumerId,
@@ -194,6 +198,10 @@ pub struct Subscription {
     /// Deliver only as [`Command::Grant`] allows (see also [`Command::RequireGrants`]). Ignored
     /// with `no_ack`.
     pub requires_grants: bool,
+    /// Deliver only as [`Command::Grant`] allows, and keep grants until [`Command::Reclaim`]. Snapshots
+    /// store this with the credit.
+    #[serde(skip)]
+    pub has_link_credit: bool,
     /// Settle messages on delivery.
     pub no_ack: bool,
     /// No other consumer may use the queue.
@@ -223,6 +231,7 @@ impl Subscription {
             consumer,
             prefetch: 0,
             requires_grants: false,
+            has_link_credit: false,
             no_ack: false,
             exclusive: false,
             priority: 0,

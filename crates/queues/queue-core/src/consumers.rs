@@ -50,6 +50,8 @@ pub(crate) struct Consumer {
     pub(crate) unsettled: Unsettled,
     /// Remaining granted slots. Always 0 between commands.
     pub(crate) grant: u32,
+    /// The deliveries that remain of all grants, if the subscription has link credit.
+    pub(crate) link_credit: Option<u32>,
     /// `Effect::Demand` was emitted and no grant has arrived since.
     pub(crate) demand_sent: bool,
     /// Body size and overhead of deliveries not yet reported as sent.
@@ -79,7 +81,9 @@ impl Consumer {
     }
 
     fn is_below_prefetch(&self) -> bool {
-        if self.subscription.no_ack {
+        if let Some(credit) = self.link_credit {
+            credit > 0
+        } else if self.subscription.no_ack {
             true
         } else if self.subscription.requires_grants {
             self.grant > 0
@@ -193,6 +197,8 @@ pub(crate) struct Consumers {
     no_full_window: bool,
     /// Whether a consumer is in an [`Isolation::SoleTrial`].
     has_sole_trial: bool,
+    /// The consumers whose link credit is returned as soon as no message is available for them.
+    pub(crate) drains: BTreeSet<ConsumerId>,
 }
 
 impl Consumers {
@@ -262,6 +268,7 @@ impl Consumers {
             join_order: self.next_join_order,
             unsettled: Unsettled::default(),
             grant: 0,
+            link_credit: subscription.has_link_credit.then_some(0),
             demand_sent: false,
             unsent_bytes: 0,
             credit: Credit::default(),
@@ -342,6 +349,7 @@ impl Consumers {
         if is_drained {
             let id = consumer.subscription.consumer;
             self.by_id.remove(&id);
+            self.drains.remove(&id);
             self.slots[slot as usize] = None;
             self.free_slots.push(slot);
         }
@@ -403,6 +411,11 @@ impl Consumers {
         let is_alone =
             if self.single_active.is_some() { self.is_active(slot) } else { self.live_count == 1 };
         is_alone && self.is_eligible(slot) && !self.at(slot).needs_grants()
+    }
+
+    /// Whether nothing but flow control keeps messages from this consumer.
+    pub(crate) fn is_entitled(&self, slot: ConsumerSlot) -> bool {
+        self.is_eligible(slot) && self.is_active(slot) && self.at(slot).conduct.isolation.is_none()
     }
 
     /// Adds a consumer to the rotation or removes it, according to its current state.
@@ -494,7 +507,8 @@ impl Consumers {
     /// Adds granted slots and re-arms the consumer's demand signal.
     pub(crate) fn grant(&mut self, slot: ConsumerSlot, count: u32) {
         let consumer = self.at_mut(slot);
-        consumer.grant = consumer.grant.saturating_add(count);
+        let slots = consumer.link_credit.as_mut().unwrap_or(&mut consumer.grant);
+        *slots = slots.saturating_add(count);
         if consumer.demand_sent {
             consumer.demand_sent = false;
             self.awaiting_demand += 1;

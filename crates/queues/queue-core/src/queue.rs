@@ -72,6 +72,7 @@ pub mod browse;
 mod flow;
 mod jobs;
 mod lifecycle;
+mod link;
 pub mod paging;
 mod parking;
 mod safeguards;
@@ -256,6 +257,7 @@ impl Queue {
         if self.ahead.is_some() && !self.dispatch_deferred {
             self.run_ahead(now, effects);
         }
+        self.end_drains(effects);
         reply
     }
 
@@ -297,6 +299,7 @@ impl Queue {
             }
             Command::RequireGrants { consumer } => self.require_grants(now, consumer, effects),
             Command::Grant { consumer, count } => self.grant(now, consumer, count, effects),
+            Command::Reclaim { consumer, drain } => self.reclaim(consumer, drain, effects),
             Command::RunAhead { consumer, count } => self.begin_ahead(consumer, count, effects),
             Command::TakeBack { consumer, seen } => {
                 return self.take_back(now, consumer, &seen, effects);
@@ -952,6 +955,7 @@ impl Queue {
         }
         self.expire(now, effects);
         self.signal_demand(effects);
+        self.end_drains(effects);
         self.record_wait(now);
     }
 

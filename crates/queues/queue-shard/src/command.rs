@@ -127,6 +127,8 @@ pub enum QueueOp {
     Remove,
     /// Requests the statistics of one queue.
     View { reply_tx: oneshot::Sender<Option<QueueView>> },
+    /// Requests the node to which this one sends the queue's commands, unless it serves them itself.
+    Leader { reply_tx: oneshot::Sender<Option<NodeId>> },
     /// Reads messages without changing them. Dropped unless this shard leads or hosts the queue.
     Browse(Box<BrowseRequest>),
     /// Lists unacknowledged messages. Dropped unless this shard leads or hosts the queue.

@@ -21,6 +21,12 @@ pub fn prepare(message: Message, queue: &Queue, seq: Seq, acquired: u32, failed:
     })
 }
 
+/// Adds the number of failures to a redelivery over AMQP 1.0, which reports it for every type of queue.
+/// Even 0 replaces what the publisher has sent.
+pub fn with_failures(message: &Message, failed: u32) -> Message {
+    dead_letter::with_header(message, "x-delivery-count", AMQPValue::LongLongInt(failed.into()))
+}
+
 /// Adds the last error that a worker has reported, if there is one.
 #[inline]
 pub fn with_error(message: Message, error: Option<&str>) -> Message {

@@ -45,6 +45,8 @@ enum Slots {
         count: u32,
         is_demanded: bool,
     },
+    /// The deliveries that remain of all grants.
+    Link(u32),
 }
 
 /// Reads a stream on behalf of one consumer.
@@ -81,6 +83,7 @@ impl Cursor {
                 _ if subscription.requires_grants => {
                     Slots::Granted { count: 0, is_demanded: false }
                 }
+                _ if subscription.has_link_credit => Slots::Link(0),
                 0 => Slots::Prefetch(MAX_UNSETTLED),
                 count => Slots::Prefetch(count.into()),
             },
@@ -124,7 +127,7 @@ impl Cursor {
     /// Whether only the lack of a chunk keeps the cursor from advancing.
     pub fn is_ready(&self) -> bool {
         let may_take_slot = match self.slots {
-            Slots::Prefetch(_) => self.free_slots() > 0,
+            Slots::Prefetch(_) | Slots::Link(_) => self.free_slots() > 0,
             Slots::Granted { is_demanded, .. } => {
                 !is_demanded && self.unsettled.len() < MAX_UNSETTLED
             }
@@ -137,6 +140,9 @@ impl Cursor {
         match self.slots {
             Slots::Prefetch(limit) => limit.saturating_sub(self.unsettled.len()),
             Slots::Granted { count, .. } => count as usize,
+            Slots::Link(count) => {
+                MAX_UNSETTLED.saturating_sub(self.unsettled.len()).min(count as usize)
+            }
         }
     }
 
@@ -169,7 +175,7 @@ impl Cursor {
             if *offset >= self.credited_end && self.unsent_bytes + size > self.credit_bytes {
                 return emit(self.request_credit(chunk));
             }
-            if let Slots::Granted { count, .. } = &mut self.slots {
+            if let Slots::Granted { count, .. } | Slots::Link(count) = &mut self.slots {
                 *count -= 1;
             }
             self.unsettled.push_back(*offset);
@@ -225,10 +231,24 @@ impl Cursor {
         self.on_grant(0);
     }
 
-    /// Answers an [`Action::Demand`] with `granted` slots of the channel-wide limit.
+    /// Adds link credit, or answers an [`Action::Demand`] with slots of the channel-wide limit.
     pub fn on_grant(&mut self, granted: u32) {
-        let count = if let Slots::Granted { count, .. } = self.slots { count } else { 0 };
-        self.slots = Slots::Granted { count: count.saturating_add(granted), is_demanded: false };
+        self.slots = match self.slots {
+            Slots::Link(count) => Slots::Link(count.saturating_add(granted)),
+            Slots::Granted { count, .. } => {
+                Slots::Granted { count: count.saturating_add(granted), is_demanded: false }
+            }
+            Slots::Prefetch(_) => Slots::Granted { count: granted, is_demanded: false },
+        };
+    }
+
+    /// Whether no further message can use the link credit, if the stream `has_ended` at `end`.
+    pub fn is_drained(&self, end: u64, has_ended: bool) -> bool {
+        self.free_slots() == 0 || (has_ended && self.position >= end)
+    }
+
+    pub fn take_link_credit(&mut self) -> u32 {
+        if let Slots::Link(count) = &mut self.slots { std::mem::take(count) } else { 0 }
     }
 
     /// Takes the granted slots that other consumers of the channel should get. The cursor keeps them

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use amq_protocol_types::{AMQPValue, FieldTable};
+use amqp10_codec::filter::{self, PropertyFilter};
 use message::properties::MessageExt as _;
 use metadata::{arguments, interval};
 use model::message::Message;
@@ -15,6 +16,7 @@ pub const TRACKING: &str = "x-stream-automatic-offset-tracking";
 /// The argument that lets only one of the consumers with a tag read at a time.
 pub const SINGLE_ACTIVE: &str = "x-single-active-consumer";
 pub const FILTER: &str = "x-stream-filter";
+pub const PROPERTY_FILTER: &str = filter::ARGUMENT;
 const MATCH_UNFILTERED: &str = "x-stream-match-unfiltered";
 const FILTER_VALUE_HEADER: &str = "x-stream-filter-value";
 
@@ -36,18 +38,22 @@ pub enum Start {
     Ago(Millis),
 }
 
-/// Selects messages by their `x-stream-filter-value` header.
+/// Selects messages by their `x-stream-filter-value` header, and by their properties in AMQP 1.0.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Filter {
+    /// Empty if the header does not matter.
     values: BTreeSet<Vec<u8>>,
     /// Also select messages without a filter value.
     match_unfiltered: bool,
+    properties: Option<PropertyFilter>,
 }
 
 impl Filter {
     pub(crate) fn matches(&self, message: &Message) -> bool {
-        let value = message.header(FILTER_VALUE_HEADER).and_then(|value| value.as_string());
-        value.map_or(self.match_unfiltered, |value| self.values.contains(value))
+        let value = || message.header(FILTER_VALUE_HEADER).and_then(|value| value.as_string());
+        let has_value = self.values.is_empty()
+            || value().map_or(self.match_unfiltered, |value| self.values.contains(value));
+        has_value && self.properties.as_ref().is_none_or(|filter| filter.matches(message))
     }
 }
 
@@ -78,11 +84,16 @@ impl ConsumerOptions {
         let start = parse_argument(table, OFFSET, expected, parse_start)?.unwrap_or_default();
         let expected = "a string or an array with a string";
         let values = parse_argument(table, FILTER, expected, parse_filter_values)?;
-        let values = values.filter(|values| !values.is_empty());
+        let values = values.unwrap_or_default();
+        let parse_filter =
+            |value: &AMQPValue| PropertyFilter::parse(arguments::as_bytes(value)?).ok();
+        let properties =
+            parse_argument(table, PROPERTY_FILTER, "filters of AMQP 1.0", parse_filter)?;
+        let has_filter = !values.is_empty() || properties.is_some();
         let match_unfiltered = arguments::boolean(table, MATCH_UNFILTERED).unwrap_or(false);
         Ok(Self {
             start,
-            filter: values.map(|values| Filter { values, match_unfiltered }),
+            filter: has_filter.then_some(Filter { values, match_unfiltered, properties }),
             is_tracked: parse_argument(table, TRACKING, "a boolean", AMQPValue::as_bool)?
                 .unwrap_or(false),
         })

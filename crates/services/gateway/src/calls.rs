@@ -30,7 +30,8 @@ use std::time::Duration;
 
 use client_api::mailbox::Mailbox;
 use client_api::request::{
-    ChannelId, Consume, Delivery, Error, FetchedMessage, Flow, Outcome, Reply, Request, Unsettled,
+    ChannelId, Consume, Delivery, Error, FetchedMessage, Flow, LinkSource, Outcome, Reply, Request,
+    Unsettled,
 };
 use futures_util::FutureExt as _;
 use metadata::access::{Access, Right};
@@ -101,6 +102,11 @@ impl Gateway {
             Request::Bind(binding) => self.bind(binding, true).await.map(done),
             Request::Unbind(binding) => self.bind(binding, false).await.map(done),
             Request::QueueDeclare(declare) => self.queue_declare(declare).await,
+            Request::InspectQueue(declare) => self.inspect_queue(declare).await,
+            Request::ListBindings(binding) => self.list_bindings(binding).await,
+            Request::CheckTarget { exchange, queue } => {
+                self.check_target(&exchange, queue.as_deref()).await.map(done)
+            }
             Request::QueuePurge { queue, .. } => self.queue_purge(&queue).await,
             Request::QueueDelete { queue, if_unused, if_empty, .. } => {
                 self.queue_delete(&queue, if_unused, if_empty).await
@@ -140,6 +146,8 @@ impl Gateway {
             | Request::Settle { .. }
             | Request::RequireGrants { .. }
             | Request::Grant { .. }
+            | Request::Reclaim { .. }
+            | Request::Identify { .. }
             | Request::ConsumerEnded { .. }
             | Request::ChannelClosed { .. } => Err(Error::new(
                 code::INTERNAL_ERROR,
@@ -296,11 +304,12 @@ impl Gateway {
 
     /// Like [`Self::check_readable`], after waiting for a queue that would drop messages for a
     /// consumer that is cancelled at once.
-    async fn check_consumable(&mut self, consume: &Consume) -> Result<Arc<Queue>, Error> {
+    async fn check_consumable(&mut self, consume: &mut Consume) -> Result<Arc<Queue>, Error> {
         let queue = self.check_readable(&consume.queue).await?;
         if consume.no_ack {
             check_no_ack(&queue)?;
         }
+        consume.no_ack &= consume.flow != Flow::Link;
         if consume.no_ack || queue.auto_delete {
             if !queue.is_local_to(self.cx.cluster.local.node) {
                 self.probe(&queue).await?;
@@ -437,7 +446,7 @@ impl Gateway {
         if consume.queue == reply_to::PSEUDO_QUEUE_NAME {
             return self.consumers.consume_replies(&self.phase.session()?.access, &consume);
         }
-        let queue = self.check_consumable(&consume).await?;
+        let queue = self.check_consumable(&mut consume).await?;
         let id = queue.id;
         let argument_bytes =
             metadata::limits::check_session_table("the argument table", &consume.arguments)?;
@@ -517,6 +526,10 @@ impl Gateway {
         let (channel, no_ack) = (consume.channel, consume.no_ack);
         let record = ConsumerRecord { channel, queue: id, no_ack, is_subscribed: false };
         match self.subscribe(consumer, record, subscribe).await? {
+            QueueReply::Consumed(ConsumeResult::Subscribed) if flow == Flow::Link => {
+                let source = if holds_messages { LinkSource::Queue } else { LinkSource::Stream };
+                Ok(Reply::Linked { consumer, queue: id, source })
+            }
             QueueReply::Consumed(ConsumeResult::Subscribed) => {
                 let timeout =
                     timeout.or_else(|| self.consumer_timeout(id)).filter(|_| holds_messages);

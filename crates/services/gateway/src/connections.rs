@@ -45,6 +45,8 @@ pub struct ConnectionRecord {
     login: Mutex<LoginState>,
     /// The user and the name that the client gave, once the connection is admitted.
     pub(crate) client: OnceLock<(Name, Option<String>)>,
+    /// Set if the client speaks another protocol than the listener's usual one.
+    pub(crate) protocol_name: OnceLock<&'static str>,
     /// The session knows these too, but does not answer while one of its requests waits.
     consumers: Mutex<BTreeMap<ConsumerId, ConsumerRecord>>,
     /// Set with the first consumer of a queue.
@@ -89,6 +91,7 @@ impl ConnectionRecord {
             consumers: Mutex::default(),
             shards: OnceLock::new(),
             counters: Mutex::default(),
+            protocol_name: OnceLock::new(),
             wait: Mutex::default(),
             last_nack: Mutex::default(),
         }
@@ -116,7 +119,9 @@ impl ConnectionRecord {
         let [bytes_in, bytes_out, frames_in, frames_out] = *self.counters.lock();
         let session = SessionStatus {
             protocol: match self.peer.protocol {
-                ClientProtocol::Amqp => AMQP_PROTOCOL.to_owned(),
+                ClientProtocol::Amqp => {
+                    (*self.protocol_name.get().unwrap_or(&AMQP_PROTOCOL)).to_owned()
+                }
                 other => other.label().to_uppercase(),
             },
             state: if self.is_force_closed() { "closing" } else { "running" },

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use client_api::request::{ChannelId, Consume, Error, Flow, Reply, Unsettled};
+use client_api::request::{ChannelId, Consume, Error, Flow, LinkSource, Reply, Unsettled};
 use metadata::access::Access;
 use metadata::objects::queue::Queue;
 use model::id::{ConsumerId, QueueId, Seq};
@@ -75,7 +75,7 @@ impl Consumers {
         let (pools, window) = (&self.cx.memory, self.cx.config.consumer_window);
         // Without a prefetch limit, a larger window would let a slow consumer hoard messages.
         let is_large = !consume.no_ack
-            && matches!(consume.flow, Flow::Prefetch(1..))
+            && matches!(consume.flow, Flow::Prefetch(1..) | Flow::Link)
             && queue.has_raft_group();
         let mut credit =
             BaseCredit::reserve(&pools.consumer_credit, &self.credit, window, is_large);
@@ -196,11 +196,14 @@ impl Consumers {
         }
         let consumer = self.cx.next_consumer_id();
         let name = self.cx.reply_to.register(vhost, &self.record.handle, consume.channel, consumer);
-        self.reply_addresses.insert(consume.channel, name);
+        self.reply_addresses.insert(consume.channel, name.clone());
         let (channel, queue) = (consume.channel, reply_to::PSEUDO_QUEUE_ID);
         let record = ConsumerRecord { channel, queue, no_ack: false, is_subscribed: true };
         self.record.add_consumer(consumer, record);
-        Ok(Reply::Consuming { consumer, queue, timeout: None })
+        Ok(match consume.flow {
+            Flow::Link => Reply::Linked { consumer, queue, source: LinkSource::Replies(name) },
+            _ => Reply::Consuming { consumer, queue, timeout: None },
+        })
     }
 
     pub(crate) fn reply_address(&self, channel: ChannelId) -> Option<&String> {

@@ -37,7 +37,8 @@ const TAKEOVER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) fn changes_definitions(request: &Request) -> bool {
     match request {
         Request::ExchangeDeclare(ExchangeDeclare { passive, .. })
-        | Request::QueueDeclare(QueueDeclare { passive, .. }) => !passive,
+        | Request::QueueDeclare(QueueDeclare { passive, .. })
+        | Request::InspectQueue(QueueDeclare { passive, .. }) => !passive,
         Request::Bind(_)
         | Request::Unbind(_)
         | Request::ExchangeDelete { .. }
@@ -133,18 +134,7 @@ impl Gateway {
         }
         let id = self.id();
         let session @ VhostSession { state, vhost, .. } = self.phase.session()?;
-        let name = Name::from(request.destination);
-        let binding = Binding {
-            vhost: Arc::clone(vhost),
-            source: request.source.into(),
-            destination: if request.to_queue {
-                Destination::Queue(name)
-            } else {
-                Destination::Exchange(name)
-            },
-            routing_key: request.routing_key.into(),
-            arguments: request.arguments,
-        };
+        let binding = to_binding(Arc::clone(vhost), request);
         let command = if bind {
             if session.authorize(|access| state.check_bind(&binding, Some(id), access)).await? {
                 return Ok(());
@@ -338,6 +328,21 @@ impl Gateway {
         }
         let vhost = &self.phase.session()?.vhost;
         Err(Error::not_found(format!("no queue '{}' in vhost '{vhost}'", declare.queue)))
+    }
+}
+
+pub(super) fn to_binding(vhost: Name, request: BindingRequest) -> Binding {
+    let name = Name::from(request.destination);
+    Binding {
+        vhost,
+        source: request.source.into(),
+        destination: if request.to_queue {
+            Destination::Queue(name)
+        } else {
+            Destination::Exchange(name)
+        },
+        routing_key: request.routing_key.into(),
+        arguments: request.arguments,
     }
 }
 

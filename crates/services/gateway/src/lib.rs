@@ -50,6 +50,7 @@ mod firehose;
 mod holds;
 pub mod id_generator;
 pub mod in_process;
+mod inspect;
 pub mod interceptors;
 mod lifecycle;
 pub mod login;
@@ -64,6 +65,7 @@ mod queue_reaper;
 pub mod reply_to;
 pub mod revocation;
 mod routing;
+mod schedule;
 mod set_aside;
 mod stream;
 
@@ -386,6 +388,7 @@ impl ClientSession for Gateway {
         self.refresh_for_publish()
             && !publish.is_retained()
             && !self.lacks_store(publish, publish.confirm.is_some())
+            && !self.lacks_schedule(publish)
             && !self.has_remote_permissions()
             && !self.cx.cluster.alarms.may_hold_queues()
     }
@@ -452,6 +455,13 @@ impl ClientSession for Gateway {
             }
             Request::Grant { consumer, queue, count } => {
                 self.outbox.stage(queue, QueueCommand::Grant { consumer, count });
+            }
+            Request::Reclaim { consumer, queue, drain } => {
+                self.outbox.stage(queue, QueueCommand::Reclaim { consumer, drain });
+            }
+            Request::Identify { protocol, client_properties } => {
+                self.record.protocol_name.get_or_init(|| protocol);
+                self.identify(&client_properties);
             }
             Request::ConsumerEnded { consumer, queue } => {
                 self.consumers.detach(&mut self.outbox, consumer, queue);

@@ -33,15 +33,11 @@ impl Gateway {
         if let Phase::Unavailable(error) = &self.phase { Err(error.clone()) } else { Ok(()) }
     }
 
-    pub(super) async fn authenticate(
-        &mut self,
-        mechanism: SaslCredentials,
-        client_properties: FieldTable,
-        vhost: Option<&str>,
-    ) -> Result<Reply, Error> {
+    /// Takes the name of the client from its properties, and returns the ID of an MQTT client.
+    pub(super) fn identify(&mut self, client_properties: &FieldTable) -> Option<String> {
         let protocol = self.record.peer.protocol;
         let property = |key| {
-            let value = arguments::string(&client_properties, key)?;
+            let value = arguments::string(client_properties, key)?;
             Some(login::truncate_for_log(&value).to_owned())
         };
         let client_name = property("connection_name");
@@ -54,6 +50,16 @@ impl Gateway {
         });
         let client_id = property("client_id").filter(|_| protocol == ClientProtocol::Mqtt);
         self.client_name = client_name.or_else(|| client_id.clone());
+        client_id
+    }
+
+    pub(super) async fn authenticate(
+        &mut self,
+        mechanism: SaslCredentials,
+        client_properties: FieldTable,
+        vhost: Option<&str>,
+    ) -> Result<Reply, Error> {
+        let (protocol, client_id) = (self.record.peer.protocol, self.identify(&client_properties));
         let within_limits = limits::check_session_table("client_properties", &client_properties);
         // A throttled login must not keep the parsed table while it waits.
         drop(client_properties);

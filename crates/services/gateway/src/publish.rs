@@ -73,6 +73,21 @@ impl ConfirmMode {
     }
 }
 
+impl VhostSession {
+    /// Looks up an exchange to which clients may publish.
+    pub(crate) fn publishable_exchange(&self, name: &str) -> Result<&Arc<ExchangeRoutes>, Error> {
+        let vhost = &self.vhost;
+        let Some(exchange) = self.routes.exchange(name) else {
+            return Err(Error::not_found(format!("no exchange '{name}' in vhost '{vhost}'")));
+        };
+        if exchange.internal {
+            let text = format!("cannot publish to internal exchange '{name}' in vhost '{vhost}'");
+            return Err(Error::new(code::ACCESS_REFUSED, text));
+        }
+        Ok(exchange)
+    }
+}
+
 impl Gateway {
     /// Publishes a message to `queue` alone, whatever its exchange, routing key and `CC` header,
     /// which it keeps. A durable queue stores it durably, whatever its delivery mode. If the queue
@@ -263,15 +278,9 @@ impl Gateway {
     ) -> Result<(), Error> {
         let properties = parse_properties(message)?;
         let session = self.phase.session()?;
-        let (vhost, name) = (&session.vhost, message.exchange());
+        let name = message.exchange();
         remote_access.unwrap_or(&session.access).check_exchange(Right::Write, name)?;
-        let Some(exchange) = session.routes.exchange(name).map(Arc::clone) else {
-            return Err(Error::not_found(format!("no exchange '{name}' in vhost '{vhost}'")));
-        };
-        if exchange.internal {
-            let text = format!("cannot publish to internal exchange '{name}' in vhost '{vhost}'");
-            return Err(Error::new(code::ACCESS_REFUSED, text));
-        }
+        let exchange = Arc::clone(session.publishable_exchange(name)?);
         self.select_exchange(name);
         self.check_user_id(&properties)?;
         let ttl = expiration(&properties)?;
@@ -325,6 +334,9 @@ impl Gateway {
             }
             let store = self.retained_store().filter(|_| extra.retain);
             targets.extend(store.map(|id| Target::new(id, true)));
+            if extra.is_scheduled {
+                targets = vec![session.schedule(name)?];
+            }
         }
         self.dispatch_routed(publish, &options, &targets, mode)
     }

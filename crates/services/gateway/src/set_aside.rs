@@ -42,10 +42,12 @@ impl Gateway {
             && self.store().is_none()
     }
 
-    /// Like [`Self::refresh_for_publish`], and declares the store if `publish` needs it. After a
-    /// failure, the publish is nacked.
+    /// Like [`Self::refresh_for_publish`], and declares the store or the schedule if `publish` needs it.
+    /// After a failure, the publish is refused.
     pub(crate) async fn prepare_store(&mut self, publish: &Publish, mode: &ConfirmMode) {
-        if self.refresh_for_publish()
+        let has_lease = self.refresh_for_publish();
+        self.prepare_schedule(publish).await;
+        if has_lease
             && self.lacks_store(publish, mode.is_confirmed(publish))
             && let Some(session) = self.phase.as_open()
         {

@@ -9,7 +9,9 @@ use model::version::V2;
 use queue_shard::rpc::command::QueueCommand;
 use queue_shard::rpc::response::Reply as QueueReply;
 use stream_core::log::MAX_TRACKED_OFFSETS;
-use stream_core::options::{ConsumerOptions, OFFSET, SINGLE_ACTIVE, TRACKING};
+use stream_core::options::{
+    ConsumerOptions, FILTER, OFFSET, PROPERTY_FILTER, SINGLE_ACTIVE, TRACKING,
+};
 
 use crate::Gateway;
 
@@ -29,10 +31,15 @@ pub(crate) fn check_removal(queue: &Queue, method: &str) -> Result<(), Error> {
 /// Refuses a stream offset for another type of queue with 406, as RabbitMQ does. A shovel learns the
 /// type of a remote queue from this error.
 pub(crate) fn refuse_offset(queue: &Queue, consume: &Consume) -> Result<(), Error> {
-    if !consume.arguments.contains_key(OFFSET) {
+    let (object, kind) = (describe(queue), queue.kind);
+    let has = |name: &str| consume.arguments.contains_key(name);
+    if consume.flow == Flow::Link && [OFFSET, FILTER, PROPERTY_FILTER].into_iter().any(has) {
+        let text = format!("{object} is a {kind} queue, but only streams support filters");
+        return Err(Error::not_implemented(text));
+    }
+    if !has(OFFSET) {
         return Ok(());
     }
-    let (object, kind) = (describe(queue), queue.kind);
     let text = format!("invalid arg '{OFFSET}' for {object} of queue type rabbit_{kind}_queue");
     Err(Error::precondition(text))
 }

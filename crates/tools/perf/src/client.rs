@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use amq_protocol::uri::{AMQPScheme, AMQPUri};
 use amqp_client::{Client, Error};
+use amqp10_client::LinkOptions;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use runtime::net::Socket;
 use tokio::net::TcpStream;
@@ -16,12 +17,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Connects to `uri` and logs in. `name` identifies the connection on the broker.
 pub async fn connect(uri: &str, name: &str, options: &Options) -> Result<Client> {
-    let uri: AMQPUri = uri.parse().map_err(|error| anyhow!("bad URI {uri:?}: {error}"))?;
-    let (host, port, user) = (&uri.authority.host, uri.authority.port, &uri.authority.userinfo);
-    let socket = timeout(CONNECT_TIMEOUT, open_socket(&uri, options.insecure))
-        .await
-        .unwrap_or_else(|elapsed| Err(elapsed.into()))
-        .with_context(|| format!("cannot connect to {host}:{port}"))?;
+    let (uri, socket) = dial(uri, options).await?;
+    let user = &uri.authority.userinfo;
     let options = amqp_client::Options {
         name,
         vhost: &uri.vhost,
@@ -33,6 +30,29 @@ pub async fn connect(uri: &str, name: &str, options: &Options) -> Result<Client>
         tick: Duration::from_millis(100),
     };
     Ok(Client::open(socket, options).await?)
+}
+
+/// Like [`connect`], over AMQP 1.0, and attaches a `link`.
+pub async fn connect_amqp10(
+    name: &str,
+    options: &Options,
+    link: LinkOptions<'_>,
+) -> Result<amqp10_client::Client> {
+    let (uri, socket) = dial(&options.uri, options).await?;
+    let (user, password) = (&uri.authority.userinfo.username, &uri.authority.userinfo.password);
+    let options = amqp10_client::Options { name, vhost: &uri.vhost, user, password };
+    amqp10_client::Client::open(socket, options, link).await
+}
+
+async fn dial(uri: &str, options: &Options) -> Result<(AMQPUri, Box<dyn Socket>)> {
+    let uri: AMQPUri = uri.parse().map_err(|error| anyhow!("bad URI {uri:?}: {error}"))?;
+    let socket = timeout(CONNECT_TIMEOUT, open_socket(&uri, options.insecure))
+        .await
+        .unwrap_or_else(|elapsed| Err(elapsed.into()))
+        .with_context(|| {
+            format!("cannot connect to {}:{}", uri.authority.host, uri.authority.port)
+        })?;
+    Ok((uri, socket))
 }
 
 /// The server is not authenticated, so `amqps` needs `insecure`.

@@ -1,20 +1,17 @@
-//! A consumer that parses deliveries in place, verifies them and acknowledges in batches.
+//! A consumer, which counts and verifies its deliveries.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use amq_protocol::protocol::AMQPClass;
-use amq_protocol::protocol::basic::{AMQPMethod as Basic, Consume, Qos};
-use amqp_client::{CHANNEL, Client, Event, Start};
-use amqp_codec::ack::{self, Settlement};
-use anyhow::{Result, bail};
+use anyhow::Result;
 
+use crate::repeat;
 use crate::stamp::{self, MessageId};
 use crate::state::{Latencies, RunState};
 use crate::tracker::{DeliveryTracker, OrderCursor};
-use crate::{client, repeat};
+use crate::wire::{Amqp10Receiver, AmqpReceiver, Receiver};
 
 /// The results of one consumer.
 #[derive(Debug, Default)]
@@ -37,46 +34,37 @@ pub async fn run(state: &RunState, index: u16) -> Result<ConsumerStats> {
         return repeat::run(state, index, operation).await;
     }
     let name = format!("leveret-perf consumer {}", index + 1);
-    let mut client = client::connect(&options.uri, &name, options).await?;
     let queues = state.queues_for(index, options.consumers);
-    if options.exclusive {
-        crate::run::declare(&mut client, state, queues[0]).await?;
+    if options.amqp10 {
+        run_with(state, index, Amqp10Receiver::connect(options, &name, queues[0]).await?).await
+    } else {
+        run_with(state, index, AmqpReceiver::connect(state, &name, &queues).await?).await
     }
-    if let Some(prefetch) = options.prefetch().filter(|prefetch| *prefetch > 0) {
-        let qos = Qos { prefetch_count: prefetch, global: false };
-        client.call(AMQPClass::Basic(Basic::Qos(qos))).await?;
-    }
-    let pending_subscriptions = queues.len();
-    for (number, queue) in queues.into_iter().enumerate() {
-        let consume = Consume {
-            queue: queue.into(),
-            consumer_tag: format!("p{number}").into(),
-            no_ack: options.ack_every.is_none(),
-            arguments: options.consumer_args.clone().unwrap_or_default(),
-            ..Consume::default()
-        };
-        client.send(&AMQPClass::Basic(Basic::Consume(consume)));
-    }
+}
+
+async fn run_with(
+    state: &RunState,
+    index: u16,
+    mut client: impl Receiver,
+) -> Result<ConsumerStats> {
     let mut consumer = Consumer {
         state,
         trackers: state.trackers_for(index),
-        pending_subscriptions,
-        redelivered: false,
         prefix: Vec::new(),
         batch: Vec::new(),
         cursors: BTreeMap::new(),
-        last_acked_tag: 0,
         stats: ConsumerStats::default(),
     };
+    let mut is_ready = false;
     while !state.stop_consuming.load(Ordering::Acquire) {
         client.drive_io().await?;
         consumer.process_input(&mut client)?;
-    }
-    if options.ack_every.is_some() {
-        consumer.acknowledge(&mut client, 1);
+        if client.is_subscribed() && !std::mem::replace(&mut is_ready, true) {
+            state.ready.fetch_add(1, Ordering::AcqRel);
+        }
     }
     if state.failure().is_none() {
-        client::close(client).await?;
+        client.close().await?;
     }
     Ok(consumer.stats)
 }
@@ -85,49 +73,20 @@ struct Consumer<'a> {
     state: &'a RunState,
     /// Indexed by publisher.
     trackers: &'a [Mutex<DeliveryTracker>],
-    pending_subscriptions: usize,
-    /// The flag of the delivery that is arriving.
-    redelivered: bool,
-    /// The start of that delivery's body, which holds the stamp.
+    /// The start of the body that is arriving, which holds the stamp.
     prefix: Vec<u8>,
     /// The ID and redelivered flag of each message awaiting verification.
     batch: Vec<(MessageId, bool)>,
     cursors: BTreeMap<u16, OrderCursor>,
-    last_acked_tag: u64,
     stats: ConsumerStats,
 }
 
 impl Consumer<'_> {
-    fn process_input(&mut self, client: &mut Client) -> Result<()> {
+    fn process_input(&mut self, client: &mut impl Receiver) -> Result<()> {
         let before = self.stats.count;
         let now = stamp::now();
-        while let Some(event) = client.input.next_event()? {
-            match event {
-                Event::Start(Start { delivery: Some(delivery), .. }) => {
-                    self.redelivered = delivery.redelivered;
-                    self.prefix.clear();
-                }
-                Event::Body(chunk) => {
-                    let count = chunk.len().min(stamp::MAX_LEN - self.prefix.len());
-                    self.prefix.extend_from_slice(&chunk[..count]);
-                }
-                Event::End => {
-                    self.finish_delivery(now);
-                    if let Some(ack_every) = self.state.options.ack_every {
-                        self.acknowledge(client, ack_every);
-                    }
-                }
-                Event::Method(AMQPClass::Basic(Basic::ConsumeOk(_)))
-                    if self.pending_subscriptions > 0 =>
-                {
-                    self.pending_subscriptions -= 1;
-                    self.state
-                        .ready
-                        .fetch_add((self.pending_subscriptions == 0).into(), Ordering::AcqRel);
-                }
-                Event::Properties(_) | Event::Blocked => {}
-                other => bail!("the broker sent {other:?} to a consumer"),
-            }
+        while let Some(redelivered) = client.next_delivery(&mut self.prefix)? {
+            self.finish_delivery(now, redelivered);
         }
         if self.stats.count > before {
             self.verify();
@@ -137,29 +96,17 @@ impl Consumer<'_> {
         Ok(())
     }
 
-    /// Acknowledges all deliveries if at least `threshold` are unacknowledged.
     #[inline]
-    fn acknowledge(&mut self, client: &mut Client, threshold: u32) {
-        // The client guarantees that delivery tags count from 1 without gaps.
-        let delivery_tag = self.stats.count;
-        if delivery_tag - self.last_acked_tag >= u64::from(threshold) {
-            let ack = Settlement::Ack { delivery_tag, multiple: true };
-            ack::write(client.output.tail(), CHANNEL, ack);
-            self.last_acked_tag = delivery_tag;
-        }
-    }
-
-    #[inline]
-    fn finish_delivery(&mut self, now: u64) {
+    fn finish_delivery(&mut self, now: u64, redelivered: bool) {
         let (sent_at, id) = stamp::read(&self.prefix);
         self.stats.count += 1;
-        self.stats.redelivered += u64::from(self.redelivered);
+        self.stats.redelivered += u64::from(redelivered);
         if let Some(sent_at) = sent_at {
             self.stats.latency.0.saturating_record(now.saturating_sub(sent_at));
         }
         if self.state.options.verify {
             match id {
-                Some(id) => self.batch.push((MessageId::unpack(id), self.redelivered)),
+                Some(id) => self.batch.push((MessageId::unpack(id), redelivered)),
                 None => self.stats.foreign += 1,
             }
         }

@@ -29,3 +29,4 @@ pub mod run;
 pub mod stamp;
 pub mod state;
 pub mod tracker;
+mod wire;

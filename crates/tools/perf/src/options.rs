@@ -10,7 +10,7 @@ use clap::{Args, Parser, Subcommand};
 use crate::bench::CompareOptions;
 use crate::repeat::Operation;
 
-/// A load generator for any AMQP 0.9.1 broker.
+/// A load generator for any AMQP 0.9.1 broker, which can also send and receive over AMQP 1.0.
 #[derive(Debug, Parser)]
 #[command(name = "leveret-perf", version, args_conflicts_with_subcommands = true)]
 pub struct CommandLine {
@@ -48,6 +48,11 @@ pub struct Options {
     /// Declare and delete the queues through this node instead of --uri
     #[arg(long, value_name = "URI")]
     pub declare_uri: Option<String>,
+    /// Publish and consume over AMQP 1.0, with the prefetch count as credit. The queues are still
+    /// declared over AMQP 0.9.1
+    #[arg(long, conflicts_with_all = ["all_queues", "churn", "repeat", "exclusive", "consumer_args",
+                                      "mandatory", "heartbeat"])]
+    pub amqp10: bool,
     /// Accept any server certificate. Required for amqps, because verification is not supported
     #[arg(long)]
     pub insecure: bool,
@@ -60,6 +65,9 @@ pub struct Options {
     /// Body size in bytes; verification needs at least 8, latency measurement 16
     #[arg(long, default_value_t = 16)]
     pub size: u32,
+    /// Give each message two IDs, a content type, a timestamp and three headers
+    #[arg(long)]
+    pub properties: bool,
     /// Publish with delivery mode 2
     #[arg(long)]
     pub persistent: bool,

@@ -1,21 +1,15 @@
-//! A publisher that sends copies of a pre-encoded message, limited by the confirm window and rate.
+//! A publisher, which is limited by the confirm window and rate.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use amq_protocol::protocol::AMQPClass;
-use amq_protocol::protocol::confirm::{AMQPMethod as Confirm, Select};
-use amqp_client::{CHANNEL, Client, Event};
-use amqp_codec::{frame, publish};
-use anyhow::{Result, bail};
-use bytes::BytesMut;
+use anyhow::Result;
 
-use crate::client;
 use crate::confirms::ConfirmTracker;
-use crate::options::Options;
 use crate::pacing::{Schedule, Timer};
 use crate::stamp::{self, MessageId};
 use crate::state::{Latencies, RunState};
+use crate::wire::{Amqp10Sender, AmqpSender, Notice, Sender};
 
 /// Large enough to amortize the system call and small enough to stay in the CPU cache.
 const WRITE_BATCH_BYTES: usize = 64 * 1024;
@@ -56,18 +50,18 @@ impl PublisherStats {
 pub async fn run(state: &RunState, index: u16) -> Result<PublisherStats> {
     let options = &state.options;
     let name = format!("leveret-perf publisher {}", index + 1);
-    let mut client = client::connect(&options.uri, &name, options).await?;
-    if options.confirms.is_some() {
-        let select = AMQPClass::Confirm(Confirm::Select(Select { nowait: false }));
-        client.call(select).await?;
-    }
     let queues = state.queues_for(index, options.publishers);
-    let template = |queue| Template::new(options, queue, client.frame_max);
+    if options.amqp10 {
+        run_with(state, index, Amqp10Sender::connect(options, &name, queues[0]).await?).await
+    } else {
+        run_with(state, index, AmqpSender::connect(options, &name, &queues).await?).await
+    }
+}
+
+async fn run_with(state: &RunState, index: u16, client: impl Sender) -> Result<PublisherStats> {
     let mut publisher = Publisher {
         state,
-        templates: queues.into_iter().map(template).collect(),
         client,
-        next_template: 0,
         base_id: MessageId { run_id: state.run_id, publisher: index, seq: 0 }.pack(),
         limit: state.message_quota(index).unwrap_or(u64::MAX),
         blocked_since: None,
@@ -83,43 +77,16 @@ pub async fn run(state: &RunState, index: u16) -> Result<PublisherStats> {
     publisher.publish().await
 }
 
-/// An encoded message for one queue.
-struct Template {
-    frames: BytesMut,
-    body_offset: usize,
-}
-
-impl Template {
-    fn new(options: &Options, queue: &str, frame_max: u32) -> Self {
-        let Options { ref exchange, mandatory, .. } = *options;
-        let key = options.routing_key.as_deref().unwrap_or(queue);
-        let properties: &[u8] = &[0x10, 0, 1 + u8::from(options.persistent)];
-        let encode = |body: &[u8]| {
-            let mut out = BytesMut::new();
-            publish::write(
-                &mut out, CHANNEL, exchange, key, mandatory, properties, body, frame_max,
-            );
-            out
-        };
-        // An empty message consists of exactly the frames that precede the first body frame.
-        let body_offset = encode(&[]).len() + frame::HEADER_LEN;
-        Self { frames: encode(&vec![b'x'; options.size as usize]), body_offset }
-    }
-}
-
-struct Publisher<'a> {
+struct Publisher<'a, S> {
     state: &'a RunState,
-    client: Client,
-    /// One per queue, used in turn.
-    templates: Vec<Template>,
-    next_template: usize,
+    client: S,
     base_id: u64,
     limit: u64,
     blocked_since: Option<Instant>,
     stats: PublisherStats,
 }
 
-impl Publisher<'_> {
+impl<S: Sender> Publisher<'_, S> {
     async fn publish(mut self) -> Result<PublisherStats> {
         let timer = Timer::new()?;
         let schedule = self.state.options.rate.map(|rate| Schedule { start: stamp::now(), rate });
@@ -130,7 +97,7 @@ impl Publisher<'_> {
             let before = self.progress();
             let due = if stopped { None } else { self.fill_output(schedule) };
             let finished = stopped || self.stats.sent >= self.limit;
-            if finished && self.client.output.is_empty() && self.stats.confirms.outstanding() == 0 {
+            if finished && self.client.backlog().0 == 0 && self.stats.confirms.outstanding() == 0 {
                 break;
             }
             tokio::select! {
@@ -147,15 +114,16 @@ impl Publisher<'_> {
         }
         self.stats.finished_at = Some(Instant::now());
         // Messages that were not fully written do not count as published.
-        let unsent = self.client.output.len().div_ceil(self.templates[0].frames.len()) as u64;
+        let (unsent_bytes, message_bytes) = self.client.backlog();
+        let unsent = unsent_bytes.div_ceil(message_bytes) as u64;
         // The leftover bytes may be just a heartbeat.
         let unsent = unsent.min(self.stats.sent);
         self.stats.sent -= unsent;
         self.state.published.fetch_sub(unsent, Ordering::Relaxed);
         self.stats.blocked += self.blocked_since.map_or(Duration::ZERO, |since| since.elapsed());
-        self.stats.server_version.clone_from(&self.client.server_version);
+        self.client.server_version().clone_into(&mut self.stats.server_version);
         if unsent == 0 {
-            client::close(self.client).await?;
+            self.client.close().await?;
         }
         self.state.publishers_done.fetch_add(1, Ordering::AcqRel);
         Ok(self.stats)
@@ -163,16 +131,13 @@ impl Publisher<'_> {
 
     /// A value that changes when messages are appended, written or confirmed.
     fn progress(&self) -> (u64, u64, usize) {
-        (self.stats.sent, self.stats.confirms.outstanding(), self.client.output.len())
+        (self.stats.sent, self.stats.confirms.outstanding(), self.client.backlog().0)
     }
 
     /// Appends as many messages as the limits allow. If rate-limited, returns when the next message
     /// is due.
     fn fill_output(&mut self, schedule: Option<Schedule>) -> Option<u64> {
-        if self.client.input.blocked().is_some() {
-            return None;
-        }
-        let mut quota = self.limit - self.stats.sent;
+        let mut quota = (self.limit - self.stats.sent).min(self.client.quota());
         if let Some(window) = self.state.options.confirms {
             quota = quota.min(u64::from(window).saturating_sub(self.stats.confirms.outstanding()));
         }
@@ -185,29 +150,18 @@ impl Publisher<'_> {
                 due = Some(schedule.due_at(self.stats.sent + overdue));
             }
         }
-        let output = self.client.output.tail();
         if let Some(batch) = self.state.options.batch {
-            quota = if output.is_empty() { quota.min(batch) } else { 0 };
+            quota = if self.client.backlog().0 == 0 { quota.min(batch) } else { 0 };
         }
         let before = self.stats.sent;
-        while quota > 0 && output.len() < WRITE_BATCH_BYTES {
+        while quota > 0 && self.client.backlog().0 < WRITE_BATCH_BYTES {
             let now = stamp::now().max(1);
             let count = quota.min(MESSAGES_PER_TIMESTAMP);
             quota -= count;
             for _ in 0..count {
                 // Using the intended time includes the wait behind a slow broker in the latency.
                 let sent_at = schedule.map_or(now, |schedule| schedule.due_at(self.stats.sent));
-                let template = &self.templates[self.next_template];
-                self.next_template += 1;
-                if self.next_template == self.templates.len() {
-                    self.next_template = 0;
-                }
-                let offset = output.len() + template.body_offset;
-                output.extend_from_slice(&template.frames);
-                if self.state.options.size >= 8 {
-                    let (frame_end, id) = (output.len() - 1, self.base_id + self.stats.sent);
-                    stamp::write(&mut output[offset..frame_end], sent_at, id);
-                }
+                self.client.send(sent_at, self.base_id + self.stats.sent);
                 self.stats.sent += 1;
                 if self.state.options.confirms.is_some() {
                     self.stats.confirms.record_publish(sent_at);
@@ -222,18 +176,16 @@ impl Publisher<'_> {
     fn process_input(&mut self) -> Result<()> {
         let (acked, refused) = (self.stats.confirms.acked, self.stats.refused());
         let mut now = None;
-        while let Some(event) = self.client.input.next_event()? {
+        while let Some(event) = self.client.next_notice()? {
             match event {
-                Event::Confirm(settlement) => {
+                Notice::Confirm(settlement) => {
                     let now = *now.get_or_insert_with(stamp::now);
                     let Latencies(latency) = &mut self.stats.confirm_latency;
                     let record = |sent_at| latency.saturating_record(now.saturating_sub(sent_at));
                     self.stats.confirms.settle(settlement, record)?;
                 }
-                Event::Blocked => self.on_blocked(),
-                Event::Start(_) => self.stats.returned += 1,
-                Event::Properties(_) | Event::Body(_) | Event::End => {}
-                Event::Method(other) => bail!("the broker sent {other:?} to a publisher"),
+                Notice::Blocked(reason) => self.on_blocked(reason),
+                Notice::Returned => self.stats.returned += 1,
             }
         }
         self.state.confirmed.fetch_add(self.stats.confirms.acked - acked, Ordering::Relaxed);
@@ -241,8 +193,8 @@ impl Publisher<'_> {
         Ok(())
     }
 
-    fn on_blocked(&mut self) {
-        if let Some(reason) = self.client.input.blocked() {
+    fn on_blocked(&mut self, reason: Option<String>) {
+        if let Some(reason) = reason {
             self.state.print_progress(&format!("blocked by the broker: {reason}"));
             self.blocked_since = Some(Instant::now());
         } else {

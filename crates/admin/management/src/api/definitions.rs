@@ -197,7 +197,7 @@ fn add_objects<'a>(cx: &'a RequestContext, file: &mut Definitions<'a>, name: &'a
     file.queues.extend(queues.map(|queue| QueueDefinition::new(queue, vhost, state)));
     let exchanges = state
         .exchanges(name)
-        .filter(|exchange| !exchange.name.is_empty() && !exchange.name.starts_with("amq."));
+        .filter(|exchange| !exchange.name.is_empty() && !is_predeclared(&exchange.name));
     file.exchanges.extend(exchanges.map(|exchange| ExchangeDefinition::new(exchange, vhost)));
     let bindings = state.bindings(name).filter(|binding| match &binding.destination {
         Destination::Queue(queue) => {
@@ -447,7 +447,8 @@ pub fn plan_import(
                     entry.get("durable").is_some_and(|durable| durable == false)
                 }
                 Section::Exchanges if entry.get("name").is_some_and(|name| name == "") => true,
-                Section::Queues | Section::Exchanges => name.starts_with("amq."),
+                Section::Exchanges => is_predeclared(name),
+                Section::Queues => name.starts_with("amq."),
                 _ => false,
             };
             let command_count = plan.commands.len();
@@ -797,4 +798,8 @@ fn parse_binding(entry: BindingDefinition, vhost: &str) -> ApiResult<Binding> {
         routing_key: validate_short_string("routing_key", entry.routing_key)?.into(),
         arguments: arguments::import(entry.arguments, entry.encoded_arguments)?,
     })
+}
+
+fn is_predeclared(exchange: &str) -> bool {
+    exchange.starts_with("amq.") && exchange != metadata::objects::exchange::SCHEDULE_EXCHANGE
 }

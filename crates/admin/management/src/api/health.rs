@@ -501,8 +501,10 @@ async fn check_protocol_listener(cx: RequestContext) -> ApiResponse {
 fn canonical_protocol(alias: &str) -> String {
     let name = alias.to_ascii_lowercase();
     match &*name.replace(['-', '_', '.'], "").replace("/tls", "s").replace("/ssl", "s") {
-        "amqp091" | "amqp09" => "amqp",
-        "amqps" | "amqp091s" => "amqp/ssl",
+        "amqp091" | "amqp09" | "amqp10" => "amqp",
+        "amqps" | "amqp091s" | "amqp10s" => "amqp/ssl",
+        "webamqp" => "http/web-amqp",
+        "webamqps" => "https/web-amqp",
         "mqtt31" | "mqtt311" | "mqtt5" | "mqtt50" => "mqtt",
         "mqtts" => "mqtt/ssl",
         "webmqtt" => "http/web-mqtt",

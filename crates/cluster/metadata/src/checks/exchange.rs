@@ -6,11 +6,12 @@ use crate::access::{Access, Right};
 use crate::checks::equivalence::{check_argument, check_property};
 use crate::checks::{check_not_default_exchange, check_not_reserved, string_argument};
 use crate::command::DeclareExchange;
-use crate::objects::exchange::{Exchange, ExchangeKind};
+use crate::objects::exchange::{Exchange, ExchangeKind, SCHEDULE_EXCHANGE};
 use crate::refusal::{Refusal, Result};
 use crate::routes::federation::MAX_HOPS_KEY;
 use crate::state::State;
 use crate::{arguments, quoted};
+use model::version::V2;
 
 impl State {
     /// Validates `exchange.declare`. Returns the existing exchange if it is equivalent, or `None`
@@ -37,7 +38,9 @@ impl State {
             check_equivalent(existing, declare, kind)?;
             return Ok(Some(Arc::clone(existing)));
         }
-        check_not_reserved("exchange", &declare.name)?;
+        if !(&*declare.name == SCHEDULE_EXCHANGE && declare.is_delayed() && self.version() >= V2) {
+            check_not_reserved("exchange", &declare.name)?;
+        }
         check_new_exchange(self, declare, kind, access)?;
         if let Some(queue) = declare.delay_queue() {
             if self.queue(&queue.vhost, &queue.name).is_some() {

@@ -6,6 +6,10 @@ use serde::{Deserialize, Serialize};
 use crate::arguments;
 use crate::objects::Name;
 
+/// The delayed exchange that holds the scheduled messages of other exchanges. It is declared on first
+/// use, and is the only one with a reserved name that definitions and backups contain.
+pub const SCHEDULE_EXCHANGE: &str = "amq.scheduled";
+
 /// A declared exchange.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Exchange {

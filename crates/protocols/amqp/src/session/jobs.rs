@@ -5,7 +5,7 @@ use amqp_codec::publish;
 use client_api::request::{ChannelId, Error, MethodFailure, Outcome, Request};
 use message::delay::{DELAY_HEADER, parse_millis};
 use message::table;
-use model::job::{MAX_ERROR_BYTES, Note};
+use model::job::{MAX_DELAY_MS, MAX_ERROR_BYTES, Note};
 use model::message::Message;
 
 use super::Session;
@@ -16,7 +16,6 @@ pub(super) const EXCHANGE: &[u8] = b"\x08amq.jobs";
 /// A larger command waits for the end of a resource alarm, like any other publish.
 pub(super) const MAX_UNBLOCKED_BYTES: u64 = 64 << 10;
 const TAG_HEADER: &str = "x-delivery-tag";
-const MAX_DELAY_MS: u32 = 30 * 24 * 3_600_000;
 /// The number of tags per channel that a client may settle again after a command has.
 const MAX_REPORTED: usize = 1024;
 

@@ -42,6 +42,7 @@ pub(crate) fn start_with(
     let shared = Arc::new(BrokerState::default());
     let mailbox = Mailbox::new();
     let connection = Connection {
+        alternative: None,
         broker: Box::new(EchoBroker::new(Arc::clone(&shared), mailbox.clone())),
         mailbox: mailbox.clone(),
         session: Session::boxed(Arc::new(config), 1),
@@ -115,6 +116,7 @@ async fn a_silent_connection_releases_its_read_buffer() {
     let (reader, writer) = tokio::io::split(server_stream);
     let (room, mailbox) = (Arc::new(AtomicUsize::new(0)), Mailbox::new());
     let connection = Connection {
+        alternative: None,
         broker: Box::new(EchoBroker::new(Arc::default(), mailbox.clone())),
         mailbox,
         session: Session::boxed(Arc::new(SessionConfig::default()), 1),

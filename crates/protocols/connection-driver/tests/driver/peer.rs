@@ -52,7 +52,13 @@ impl Variant {
     pub(crate) fn connection(self, shared: &Arc<BrokerState>, memory: &MemoryBudget) -> Connection {
         let mailbox = Mailbox::new();
         let broker = Box::new(EchoBroker::new(Arc::clone(shared), mailbox.clone()));
-        Connection { broker, mailbox, session: self.protocol.session(), memory: memory.clone() }
+        Connection {
+            alternative: None,
+            broker,
+            mailbox,
+            session: self.protocol.session(),
+            memory: memory.clone(),
+        }
     }
 
     /// Serves a connection over a pipe of `capacity` bytes.

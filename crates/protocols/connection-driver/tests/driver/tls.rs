@@ -44,6 +44,7 @@ impl ConnectionHandler for EchoHandler {
             ..SessionConfig::default()
         };
         Some(Connection {
+            alternative: None,
             broker: Box::new(broker),
             mailbox,
             session: Session::boxed(Arc::new(config), 1),

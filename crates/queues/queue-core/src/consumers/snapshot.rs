@@ -4,8 +4,9 @@
 //!  next join order · consumer count · per consumer, by ID:
 //!      header · unsettled count, runs · state of the base credit, if any
 //!  priority count · per priority, highest first: rotation length, IDs in rotation order
-//!  flags (active, draining, conduct) · ID of the active consumer, if any
+//!  flags (active, draining, conduct, links) · ID of the active consumer, if any
 //!  conduct of each consumer, if any has one
+//!  link credit of each consumer and whether it is drained, if any has link credit
 //! ```
 //!
 //! Runs are defined in `crate::run_length`. Slot indexes and derived counters are omitted, as are
@@ -26,8 +27,9 @@ use crate::varint::{self, Reader};
 
 const ACTIVE: u8 = 1;
 const DRAINING: u8 = 1 << 1;
-/// Only from cluster version 2.
+// These two only from cluster version 2.
 const CONDUCT: u8 = 1 << 2;
+const LINKS: u8 = 1 << 3;
 
 /// Exceeds the largest window plus the largest delivery.
 const MAX_UNSENT_BYTES: u64 = 1 << 34;
@@ -59,7 +61,8 @@ impl Consumers {
             }
         }
         let has_conduct = self.iter().any(|consumer| consumer.conduct != Conduct::default());
-        let flags = if has_conduct { CONDUCT } else { 0 };
+        let has_links = self.iter().any(|consumer| consumer.link_credit.is_some());
+        let flags = if has_conduct { CONDUCT } else { 0 } | if has_links { LINKS } else { 0 };
         match self.active() {
             Some(active) => {
                 out.push(flags | if self.draining { ACTIVE | DRAINING } else { ACTIVE });
@@ -69,6 +72,10 @@ impl Consumers {
         }
         for consumer in self.iter().filter(|_| has_conduct) {
             varint::put_derived(out, &consumer.conduct);
+        }
+        for consumer in self.iter().filter(|_| has_links) {
+            let is_drained = self.drains.contains(&consumer.subscription.consumer);
+            varint::put_derived(out, &(consumer.link_credit, is_drained));
         }
     }
 
@@ -114,7 +121,7 @@ impl Consumers {
                 consumers.ready_priorities.insert(priority);
             }
         }
-        let flags = reader.flags(ACTIVE | DRAINING | CONDUCT)?;
+        let flags = reader.flags(ACTIVE | DRAINING | CONDUCT | LINKS)?;
         if flags & ACTIVE != 0 {
             let slot = consumers.find(ConsumerId(reader.take()?));
             let active =
@@ -130,6 +137,14 @@ impl Consumers {
             consumers.has_sole_trial |=
                 matches!(conduct.isolation, Some((Isolation::SoleTrial, _)));
             consumers.at_mut(slot).conduct = conduct;
+        }
+        for slot in consumers.slots().filter(|_| flags & LINKS != 0).collect::<Vec<_>>() {
+            let (credit, is_drained): (Option<u32>, bool) = reader.take_derived()?;
+            let consumer = consumers.at_mut(slot);
+            (consumer.link_credit, consumer.subscription.has_link_credit) =
+                (credit, credit.is_some());
+            let id = consumer.subscription.consumer;
+            consumers.drains.extend(is_drained.then_some(id));
         }
         let is_consistent = |slot| consumers.at(slot).in_rotation == consumers.can_receive(slot);
         if !consumers.slots().all(is_consistent) {
@@ -197,6 +212,7 @@ impl Consumer {
             join_order: header.join_order,
             unsettled,
             grant: 0,
+            link_credit: None,
             demand_sent: header.demand_sent,
             unsent_bytes,
             credit,

@@ -59,7 +59,9 @@ impl Queue {
             self.begin_trial(now, slot, &message);
         }
         let consumer = self.consumers.at_mut(slot);
-        if consumer.needs_grants() {
+        if let Some(credit) = &mut consumer.link_credit {
+            *credit -= 1;
+        } else if consumer.needs_grants() {
             consumer.grant -= 1;
         }
         if consumer.credit.waiting().is_empty() {
@@ -112,6 +114,9 @@ impl Queue {
     /// because another consumer may already have received newer messages.
     pub(super) fn unassign(&mut self, slot: ConsumerSlot) {
         while let Some(message) = self.consumers.at_mut(slot).credit.pop() {
+            if let Some(credit) = &mut self.consumers.at_mut(slot).link_credit {
+                *credit = credit.saturating_add(1);
+            }
             self.untrack_unsettled(&message);
             self.ready.requeue_in_place(Message { delivered: true, ..message });
         }

@@ -109,6 +109,7 @@ fn subscription() -> impl Strategy<Value = Subscription> {
                     consumer,
                     prefetch,
                     requires_grants,
+                    has_link_credit: false,
                     no_ack,
                     exclusive,
                     priority,

@@ -221,7 +221,11 @@ impl Replica {
                 self.notify_consumer(queue, consumer, QueueEvent::Recall { consumer });
             }
             Effect::GrantUnused { consumer, count } => {
-                self.notify_consumer(queue, consumer, QueueEvent::GrantUnused { consumer, count });
+                // In order with the end of an attach, at which the consumer's node counts its grants.
+                if let Some(subscription) = self.machine.subscriptions().get(&consumer) {
+                    let event = QueueEvent::GrantUnused { consumer, count };
+                    self.send(cx, spec, Outgoing::Marker(subscription.node_boot, event));
+                }
             }
             Effect::ConsumerCancelled { consumer } => {
                 let reason = CancelReason::QueueDeleted;

@@ -5,7 +5,7 @@
 //! defers both until it has another command to propose, a delivery depends on them, or the
 //! acknowledgement delay has passed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use client_api::request::Outcome;
@@ -30,6 +30,8 @@ pub(super) struct Deferral {
     acks: u64,
     /// The consumers with a pending report of sent deliveries.
     reporters: BTreeSet<ConsumerId>,
+    /// The consumers with a pending grant, and the sum of these.
+    grants: BTreeMap<ConsumerId, u32>,
     /// Set when the batches are first deferred.
     deadline: Option<Timestamp>,
 }
@@ -51,6 +53,10 @@ impl Deferral {
             while let Some(command) = batch.next_command() {
                 match command {
                     QueueCommand::Sent { consumer, .. } => _ = self.reporters.insert(consumer),
+                    QueueCommand::Grant { consumer, count } => {
+                        let granted = self.grants.entry(consumer).or_default();
+                        *granted = granted.saturating_add(count);
+                    }
                     QueueCommand::Notes(notes)
                         if notes.iter().all(|it| matches!(it.note, Note::Trace(_))) => {}
                     QueueCommand::Settle {
@@ -79,6 +85,8 @@ impl Deferral {
     ) -> bool {
         // Only quorum queues replicate reports and acknowledgements.
         let Some(queue) = machine.queue() else { return false };
+        // Link credit is needed once the consumer has used half of it. Any other consumer has none.
+        self.is_urgent |= self.grants.iter().any(|(id, count)| queue.link_credit(*id) < *count);
         let needs_acks = (queue.counts_unacknowledged() || !queue.has_available_consumer())
             && (queue.ready_count() > 0 || has_uncommitted);
         self.is_urgent = self.is_urgent

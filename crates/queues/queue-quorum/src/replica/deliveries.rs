@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use client_api::request::Flow;
 use model::id::{ConsumerId, Seq};
 use model::message::Message;
 use model::sequencing::NodeBoot;
@@ -148,8 +149,12 @@ impl Replica {
                     return;
                 };
                 let holder = Some(consumer);
-                let message =
+                let mut message =
                     self.prepare_delivery(spec, message, holder, seq, redelivered, delivery_count);
+                let subscription = || self.machine.subscriptions().get(&consumer);
+                if redelivered && subscription().is_some_and(|it| it.flow == Flow::Link) {
+                    message = queue_shard::delivery::with_failures(&message, delivery_count);
+                }
                 let event = QueueEvent::Deliver { consumer, seq, redelivered, resent, message };
                 self.push_event(spec.id, boot, event);
             }

@@ -105,6 +105,7 @@ impl QueueStateMachine {
             QueueCommand::Settle { .. }
             | QueueCommand::Sent { .. }
             | QueueCommand::Grant { .. }
+            | QueueCommand::Reclaim { .. }
             | QueueCommand::Credit { .. }
             | QueueCommand::Limit { .. }
             | QueueCommand::RunAhead { .. }

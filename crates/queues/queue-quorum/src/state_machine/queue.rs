@@ -294,6 +294,7 @@ impl MessageStore for QueueStore {
                 Command::Sent { consumer, messages, bytes }
             }
             QueueCommand::Grant { consumer, count } => Command::Grant { consumer, count },
+            QueueCommand::Reclaim { consumer, drain } => Command::Reclaim { consumer, drain },
             QueueCommand::Credit { consumer, last } => Command::Credit { consumer, last },
             QueueCommand::Limit { consumer } => Command::RequireGrants { consumer },
             QueueCommand::RunAhead { consumer, count } => Command::RunAhead { consumer, count },

@@ -30,6 +30,8 @@ const METADATA_TIMEOUT: Millis = Millis(5000);
 const METADATA_POLL_INTERVAL: Millis = Millis(50);
 /// How long one dispatch may filter messages. No window bounds the messages that a filter skips.
 const FILTER_TIME_SLICE: Millis = Millis(5);
+/// How long a drain waits for messages that are committed, but have not reached this node.
+const DRAIN_DELAY: Millis = Millis(250);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
@@ -40,8 +42,19 @@ enum Phase {
     Cancelled,
 }
 
+/// When the link credit of a consumer is returned.
+#[derive(Debug, Clone, Copy)]
+enum Reclaim {
+    Now,
+    /// Once the consumer has reached the end of the stream.
+    Drain {
+        not_before: Timestamp,
+    },
+}
+
 #[derive(Debug)]
 struct Consumer {
+    reclaim: Option<Reclaim>,
     phase: Phase,
     connection: ConnectionId,
     cursor: Cursor,
@@ -64,6 +77,20 @@ impl Consumer {
         {
             *reported = offset;
             progress.offsets.push((self.tag.clone(), offset));
+        }
+    }
+
+    /// Takes the grants that go back to the session. The stream is known to have reached `end`.
+    fn take_unused_grant(&mut self, now: Timestamp, end: u64) -> u32 {
+        let is_due = |reclaim: &mut Reclaim| match *reclaim {
+            Reclaim::Now => true,
+            Reclaim::Drain { not_before } => self.cursor.is_drained(end, now >= not_before),
+        };
+        let is_reclaimed = self.reclaim.take_if(is_due).is_some();
+        if is_reclaimed {
+            self.cursor.take_link_credit()
+        } else {
+            self.cursor.take_unused_grant(end)
         }
     }
 
@@ -92,6 +119,8 @@ pub(crate) struct Consumers {
     paused_until: Option<Timestamp>,
     /// The filtering consumer with which the next dispatch continues, if the last has left one out.
     next_filtering: Option<ConsumerId>,
+    /// When the next drain may end for lack of messages.
+    drain_at: Option<Timestamp>,
 }
 
 impl Consumers {
@@ -119,6 +148,11 @@ impl Consumers {
             }
             QueueCommand::Limit { consumer } => self.cursor(*consumer)?.require_grants(),
             QueueCommand::Grant { consumer, count } => self.cursor(*consumer)?.on_grant(*count),
+            QueueCommand::Reclaim { consumer, drain } => {
+                let reclaim = Reclaim::Drain { not_before: cx.now + DRAIN_DELAY };
+                self.by_id.get_mut(consumer)?.reclaim =
+                    Some(if *drain { reclaim } else { Reclaim::Now });
+            }
             QueueCommand::Credit { consumer, last } => self.cursor(*consumer)?.on_credit(last.0),
             QueueCommand::Cancel { consumer } => {
                 self.end(cx.now, proxy, |id, _| id == *consumer, false);
@@ -147,11 +181,13 @@ impl Consumers {
         let subscription = Subscription {
             prefetch: request.flow.prefetch(),
             requires_grants: request.flow == Flow::Granted,
+            has_link_credit: request.flow == Flow::Link,
             window_bytes: request.window,
             credit_bytes: request.credit,
             ..Subscription::new(request.consumer)
         };
         let consumer = Consumer {
+            reclaim: None,
             phase: Phase::Subscribing,
             connection: request.connection,
             cursor: Cursor::new(options.filter, &subscription),
@@ -243,7 +279,7 @@ impl Consumers {
     pub(crate) fn deadline(&self, now: Timestamp) -> Option<Timestamp> {
         let poll_at = self.is_paused(now).then(|| now + METADATA_POLL_INTERVAL);
         let continue_at = self.next_filtering.map(|_| now + Millis(1));
-        self.report_at.into_iter().chain(poll_at).chain(continue_at).min()
+        self.report_at.into_iter().chain(poll_at).chain(continue_at).chain(self.drain_at).min()
     }
 
     /// Pauses deliveries, because the node may be about to catch up on messages and on revocations.
@@ -299,6 +335,7 @@ impl Consumers {
         let is_paused = self.is_paused(cx.now);
         let (first, mut ends_at) = (self.next_filtering.take(), None);
         let (mut skipped, mut interrupted) = (None, None);
+        self.drain_at = None;
         self.by_id.retain(|&id, consumer| {
             if !client.is_active(id) {
                 consumer.phase = Phase::Cancelled;
@@ -341,9 +378,14 @@ impl Consumers {
                     client.notify_consumer(&mut cx.outboxes, id, event);
                 });
             }
-            if let count @ 1.. = consumer.cursor.take_unused_grant(end) {
+            if let count @ 1.. = consumer.take_unused_grant(cx.now, end) {
                 let event = |channel| Event::GrantUnused { channel, consumer: id, count };
                 client.notify_consumer(&mut cx.outboxes, id, event);
+            }
+            if let Some(Reclaim::Drain { not_before: at }) = consumer.reclaim
+                && at > cx.now
+            {
+                self.drain_at = Some(self.drain_at.map_or(at, |other| other.min(at)));
             }
             let is_finished =
                 consumer.phase == Phase::Cancelled && !consumer.cursor.has_unsettled();

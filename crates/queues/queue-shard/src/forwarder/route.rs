@@ -6,6 +6,7 @@ use message::delay::DelayRequest;
 use message::properties::MessageExt as _;
 use metadata::effective::QueueSettings;
 use metadata::objects::Name;
+use metadata::objects::exchange::SCHEDULE_EXCHANGE;
 use metadata::routes::VhostRoutes;
 use metadata::routes::targets::RouteSet;
 use model::id::QueueId;
@@ -162,6 +163,7 @@ impl RoutedLetter {
         let is_replayed = message.headers().and_then(DelayRequest::parse).is_none()
             && cx.router.state().has_safeguards();
         let due = dead_letter::build_due_message(message);
+        let exchange = if exchange == SCHEDULE_EXCHANGE { message.exchange() } else { exchange };
         let (matched, routing_steps) =
             cx.router.dead_letter_targets(&spec.vhost, exchange, &due, &mut set);
         Self {

@@ -161,7 +161,7 @@ fn subscriber(command: &QueueCommand) -> Option<ConsumerId> {
 }
 
 /// An [attach](self#attaching) in progress.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct AttachState {
     /// Number of the `Attach` command.
     number: u64,
@@ -169,6 +169,8 @@ struct AttachState {
     is_resending: bool,
     /// Messages settled since the request, which must not be delivered again.
     settled: BTreeSet<(ConsumerId, Seq)>,
+    /// The grants since the request, which cannot have been lost.
+    granted: BTreeMap<ConsumerId, u32>,
 }
 
 /// Submits this node's commands to one queue and tracks its local consumers across leader changes.
@@ -361,6 +363,10 @@ impl QueueClient {
                 if let Some(state) = self.consumers.get_mut(consumer) {
                     state.add_grant(*count);
                 }
+                if let Some(attaching) = &mut self.attaching {
+                    let granted = attaching.granted.entry(*consumer).or_default();
+                    *granted = granted.saturating_add(*count);
+                }
             }
             QueueCommand::Limit { consumer } => {
                 if let Some(state) = self.consumers.get_mut(consumer) {
@@ -480,6 +486,11 @@ impl QueueClient {
                 pending.command = QueueCommand::Noop;
             }
         }
+        // The queue then has no earlier grants, so each is used, returned or known to be lost.
+        let links = self.active_consumers().filter(|spec| spec.flow == Flow::Link);
+        for consumer in links.map(|spec| spec.consumer).collect::<Vec<_>>() {
+            self.push(now, QueueCommand::Reclaim { consumer, drain: false }, Waiter::None);
+        }
         let consumers = self.active_consumers().map(|spec| spec.consumer).collect();
         let unsettled = self.consumers.iter().flat_map(|(consumer, state)| {
             let holder = Some(*consumer);
@@ -488,8 +499,7 @@ impl QueueClient {
         let received = unsettled.take(MAX_RECEIVED_RANGES).collect();
         let number = self.push(now, QueueCommand::Attach { consumers, received }, Waiter::None);
         self.ahead.on_attach_submitted();
-        self.attaching =
-            Some(AttachState { number, is_resending: false, settled: BTreeSet::new() });
+        self.attaching = Some(AttachState { number, ..AttachState::default() });
     }
 
     /// When [`Self::tick`] must be called next.
@@ -727,10 +737,9 @@ impl QueueClient {
                 }
             }
             QueueEvent::Attached { number } => {
-                if self.attaching.as_ref().is_some_and(|attaching| attaching.number == number) {
-                    self.attaching = None;
+                if let Some(attach) = self.attaching.take_if(|it| it.number == number) {
                     self.resolve_lost_replies(now, outboxes, number);
-                    self.return_lost_grants(outboxes, number);
+                    self.return_lost_grants(outboxes, &attach.granted);
                 }
             }
             // The session keeps its unsettled messages: a cancel that races with a leader change
@@ -959,20 +968,15 @@ impl QueueClient {
         }
     }
 
-    /// Returns the outstanding grants made before the attach `number` to their sessions.
+    /// Returns the outstanding grants to their sessions, except those `in_flight` since the attach.
     ///
     /// Used grants are accounted for by the resent deliveries. The rest were reported as unused in
     /// a lost response, and a session would wait for them forever.
-    fn return_lost_grants(&mut self, outboxes: &mut Outboxes, number: u64) {
-        let mut in_flight: BTreeMap<ConsumerId, u32> = BTreeMap::new();
-        let numbered = (self.resend_buffer.first_number()..).zip(self.resend_buffer.pending());
-        for (pending_number, pending) in numbered {
-            if let QueueCommand::Grant { consumer, count } = &pending.command
-                && pending_number > number
-            {
-                *in_flight.entry(*consumer).or_default() += count;
-            }
-        }
+    fn return_lost_grants(
+        &mut self,
+        outboxes: &mut Outboxes,
+        in_flight: &BTreeMap<ConsumerId, u32>,
+    ) {
         let unused = self.consumers.iter().filter_map(|(consumer, state)| {
             let in_flight = in_flight.get(consumer).copied().unwrap_or_default();
             Some((*consumer, state.granted.checked_sub(in_flight).filter(|count| *count > 0)?))

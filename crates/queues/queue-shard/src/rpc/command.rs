@@ -150,6 +150,9 @@ pub enum QueueCommand {
     TakeBack { consumer: ConsumerId, seen: Vec<(Seq, Seq)> },
     /// Classic and quorum queues only, from cluster version 2: records facts about deliveries.
     Notes(Vec<DeliveryNote>),
+    /// From cluster version 2: returns the unused grants of a consumer with [`Flow::Link`]. With `drain`,
+    /// they are first used for the available messages.
+    Reclaim { consumer: ConsumerId, drain: bool },
     /// Placeholder for a command that could not be decoded. It consumes its number and is rejected.
     /// Must remain the last variant, because serde does not count a skipped one when it decodes.
     #[serde(skip)]
@@ -305,6 +308,7 @@ impl ConsumerSpec {
             consumer: self.consumer,
             prefetch: self.flow.prefetch(),
             requires_grants: self.flow == Flow::Granted,
+            has_link_credit: self.flow == Flow::Link,
             no_ack: self.acks == AckMode::Untracked,
             exclusive: self.exclusive,
             priority: self.priority,

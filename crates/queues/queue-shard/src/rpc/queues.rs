@@ -169,6 +169,9 @@ impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
         let Some(queue) = self.mark_dirty(cx, id) else { return };
         match op {
             QueueOp::View { reply_tx } => command::send_reply(reply_tx, Some(queue.view(cx))),
+            QueueOp::Leader { reply_tx } => {
+                command::send_reply(reply_tx, queue.proxy().client.leader().map(|it| it.node));
+            }
             QueueOp::Remove => {
                 cx.unschedule(id, queue.proxy().deadline);
                 if let Some(removed) = self.queues.remove(&id) {

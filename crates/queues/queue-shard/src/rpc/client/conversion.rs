@@ -24,17 +24,19 @@ impl QueueClient {
         client
     }
 
-    /// Adds a consumer whose session holds `unsettled`. A cancelled one has no `subscription`.
+    /// Adds a consumer whose session holds `unsettled`, and has `granted` more. A cancelled one has no `subscription`.
     pub fn adopt_consumer(
         &mut self,
         mut spec: Box<ConsumerSpec>,
         subscription: Option<(OutboxId, BaseCredit)>,
         unsettled: impl Iterator<Item = Seq>,
+        granted: u32,
     ) {
         spec.track();
         let (consumer, (outbox, credit)) = (spec.consumer, subscription.unzip());
         let mut state = LocalConsumer::new(outbox, spec, credit.unwrap_or_default());
         unsettled.for_each(|seq| state.on_delivered(seq));
+        state.add_grant(granted);
         self.consumers.insert(consumer, state);
     }
 

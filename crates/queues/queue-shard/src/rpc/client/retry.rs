@@ -77,7 +77,7 @@ pub(super) fn retry_policy(command: &QueueCommand) -> RetryPolicy {
         // The rest have no reply. These are sent on behalf of connections.
         C::Publish(_) | C::Settle { .. } | C::SettleFetched { .. } | C::Touch => Fail,
         C::Sent { .. } | C::Limit { .. } | C::Grant { .. } | C::Credit { .. } => Fail,
-        C::Detach { .. } | C::ConnectionLost { .. } | C::Evict { .. } => Fail,
+        C::Detach { .. } | C::ConnectionLost { .. } | C::Evict { .. } | C::Reclaim { .. } => Fail,
         // Sent by the node itself.
         C::Hello | C::Attach { .. } | C::Noop | C::Progress(_) | C::ForgetKeys { .. } => Fail,
         C::Skipped | C::RunAhead { .. } | C::TakeBack { .. } | C::Notes(_) => Fail,
@@ -141,7 +141,7 @@ impl Duplicate {
             C::Detach { .. } | C::ConnectionLost { .. } | C::Evict { .. } => Self::Silent,
             C::Hello | C::Noop | C::Progress(_) | C::ForgetKeys { .. } => Self::Silent,
             C::Configure(_) | C::Tick | C::Forwarded(_) | C::Version(_) => Self::Silent,
-            C::NodeRestarted { .. } | C::NodeLost { .. } => Self::Silent,
+            C::NodeRestarted { .. } | C::NodeLost { .. } | C::Reclaim { .. } => Self::Silent,
             C::RunAhead { .. } | C::TakeBack { .. } | C::Notes(_) => Self::Silent,
         }
     }

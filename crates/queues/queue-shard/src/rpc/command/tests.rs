@@ -318,6 +318,7 @@ fn commands_match_golden() {
         admission: Admission::Delayed { published_by: Timestamp(7) },
         message: golden::sample_message(),
     }));
+    commands.push(C::Reclaim { consumer: ConsumerId(5), drain: true });
     // `Invalid` has no encoding of its own.
     golden::assert_covers! { commands;
         C::Publish(..), C::Settle { .. }, C::Sent { .. }, C::Limit { .. }, C::Grant { .. },
@@ -327,6 +328,7 @@ fn commands_match_golden() {
         C::Forwarded(..), C::Version(..), C::Move(..), C::Progress(..), C::Offsets(..),
         C::ForgetKeys { .. }, C::CancelDelayed { .. }, C::Evict { .. }, C::Noop | C::Invalid { .. },
         C::SettleFetched { .. }, C::Skipped, C::RunAhead { .. }, C::TakeBack { .. }, C::Notes(..),
+        C::Reclaim { .. },
     };
     golden::assert_values("queue-commands", &commands, codec::encode, |bytes| {
         C::decode(bytes).unwrap()

@@ -1,0 +1,153 @@
+//! The state of links. They are named after the client's role.
+
+use std::collections::VecDeque;
+
+use client_api::request::{Delivery, LinkSource, Publish};
+use client_api::status::ConsumerStatus;
+
+use crate::address::Address;
+use crate::context::{Context, Origin};
+use crate::credit::Credit;
+use crate::outcome::Verdict;
+
+/// Estimated memory of a buffered message, in addition to its content.
+const MESSAGE_OVERHEAD: u64 = 256;
+
+#[derive(Debug)]
+pub(crate) enum Link {
+    Sender(Box<Sender>),
+    Receiver(Box<Receiver>),
+    /// The broker has detached it, and ignores its frames until the client has too.
+    Detached,
+}
+
+/// What the messages of a [`Sender`] are for.
+#[derive(Debug)]
+pub(crate) enum Target {
+    Fixed(Address),
+    /// Each message has its address in `to`.
+    Relay,
+    /// Requests, whose responses go to the receiver with this name.
+    Management(String),
+    /// Declares and discharges transactions.
+    Coordinator,
+}
+
+/// A link on which the client sends.
+#[derive(Debug)]
+pub(crate) struct Sender {
+    pub(crate) target: Target,
+    /// A queue that ends with the link.
+    pub(crate) own_queue: Option<String>,
+    pub(crate) delivery_count: u32,
+    pub(crate) credit: u32,
+    pub(crate) unconfirmed: u32,
+    /// A message whose last frame is still to come.
+    pub(crate) partial: Option<(Incoming, Vec<u8>)>,
+    /// Publishes that the broker cannot accept yet, oldest first.
+    pub(crate) parked: VecDeque<(Origin, Publish)>,
+}
+
+/// What the frames of a transfer say about its message.
+#[derive(Debug, Clone)]
+pub(crate) struct Incoming {
+    pub(crate) id: u32,
+    pub(crate) format: u32,
+    pub(crate) is_settled: bool,
+    pub(crate) transaction: Option<Vec<u8>>,
+}
+
+/// The memory of a parked or uncommitted publish.
+pub(crate) fn size_of(publish: &Publish) -> u64 {
+    publish.message.encoded_len() as u64 + MESSAGE_OVERHEAD
+}
+
+impl Sender {
+    pub(crate) fn new(target: Target, own_queue: Option<String>, delivery_count: u32) -> Self {
+        let parked = VecDeque::new();
+        Self { target, own_queue, delivery_count, credit: 0, unconfirmed: 0, partial: None, parked }
+    }
+
+    /// Parks a publish at `index` among the others.
+    pub(crate) fn park(
+        &mut self,
+        cx: &mut Context,
+        index: usize,
+        origin: Origin,
+        publish: Publish,
+    ) {
+        cx.usage.replace(0, size_of(&publish));
+        cx.parked_bytes += size_of(&publish);
+        self.parked.insert(index, (origin, publish));
+    }
+
+    pub(crate) fn unpark(&mut self, cx: &mut Context) -> Option<(Origin, Publish)> {
+        self.parked.pop_front().inspect(|(_, publish)| {
+            cx.usage.replace(size_of(publish), 0);
+            cx.parked_bytes -= size_of(publish);
+        })
+    }
+
+    pub(crate) fn take_partial(&mut self, cx: &mut Context) -> Option<(Incoming, Vec<u8>)> {
+        self.partial.take().inspect(|(_, bytes)| cx.usage.replace(bytes.len() as u64, 0))
+    }
+
+    /// Whether it has parked a message that the client would not send again.
+    pub(crate) fn owes_messages(&self) -> bool {
+        self.parked.iter().any(|(origin, _)| origin.confirm.is_none())
+    }
+}
+
+/// Where the messages of a [`Receiver`] come from.
+#[derive(Debug)]
+pub(crate) enum Feed {
+    Consumer(ConsumerStatus, LinkSource),
+    /// The responses to the sender with this name.
+    Management(String),
+}
+
+/// A link on which the client receives.
+#[derive(Debug)]
+pub(crate) struct Receiver {
+    pub(crate) feed: Feed,
+    /// A queue that ends with the link.
+    pub(crate) own_queue: Option<String>,
+    pub(crate) credit: Credit,
+    /// Whether deliveries are settled as they are sent.
+    pub(crate) is_settled: bool,
+    pub(crate) max_message_size: u64,
+    /// For a delivery that the client leaves without an outcome.
+    pub(crate) default_verdict: Verdict,
+    /// Deliveries that wait for credit or for the session's window. One without a consumer is a response,
+    /// whose body has all its sections.
+    pub(crate) backlog: VecDeque<Delivery>,
+    /// Its consumer is about to end, so nothing more is sent.
+    pub(crate) is_closing: bool,
+}
+
+impl Receiver {
+    pub(crate) fn consumer(&self) -> Option<&ConsumerStatus> {
+        if let Feed::Consumer(consumer, _) = &self.feed { Some(consumer) } else { None }
+    }
+
+    /// The consumer, if a queue or a stream follows its grants and awaits its settlements.
+    pub(crate) fn queue_consumer(&self) -> Option<&ConsumerStatus> {
+        self.consumer().filter(|_| !matches!(self.feed, Feed::Consumer(_, LinkSource::Replies(_))))
+    }
+
+    /// Whether a delivery that is returned comes again.
+    pub(crate) fn can_return(&self) -> bool {
+        matches!(self.feed, Feed::Consumer(_, LinkSource::Queue))
+    }
+
+    pub(crate) fn push(&mut self, cx: &mut Context, delivery: Delivery) {
+        cx.withheld_bytes += delivery.message.encoded_len() as u64 + MESSAGE_OVERHEAD;
+        self.backlog.push_back(delivery);
+    }
+
+    pub(crate) fn pop(&mut self, cx: &mut Context) -> Option<Delivery> {
+        let delivery = self.backlog.pop_front()?;
+        cx.withheld_bytes -= delivery.message.encoded_len() as u64 + MESSAGE_OVERHEAD;
+        Some(delivery)
+    }
+}

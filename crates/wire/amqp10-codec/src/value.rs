@@ -1,0 +1,325 @@
+//! Validates and reads encoded values, without copying them.
+//!
+//! ```text
+//!  value      code · data          the high four bits of the code give the width of the data
+//!  described  0x00 · descriptor · value
+//!  list, map  code · size · count · values
+//!  array      code · size · count · code of the elements · their data
+//! ```
+
+/// The deepest nesting of lists, maps, arrays and described values.
+pub const MAX_DEPTH: usize = 64;
+/// An input may have this many more elements without data, such as nulls in an array, than it has bytes.
+const SPARE_ELEMENTS: usize = 1024;
+
+/// The codes of the types that are written or tested for by name.
+pub mod code {
+    pub const DESCRIBED: u8 = 0x00;
+    pub const NULL: u8 = 0x40;
+    pub const UBYTE: u8 = 0x50;
+    pub const TIMESTAMP: u8 = 0x83;
+    pub const UUID: u8 = 0x98;
+    pub const BINARY: u8 = 0xb0;
+    pub const STRING: u8 = 0xb1;
+    pub const SYMBOL: u8 = 0xb3;
+    pub const LIST: u8 = 0xd0;
+    pub const MAP: u8 = 0xd1;
+    pub const ARRAY: u8 = 0xf0;
+}
+
+/// Why bytes are not what they should be.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum DecodeError {
+    #[error("a size or a count does not match its content")]
+    Size,
+    #[error("unknown type code {0:#04x}")]
+    UnknownCode(u8),
+    #[error("values are nested more than {MAX_DEPTH} deep")]
+    TooDeep,
+    #[error("a string or a symbol is not valid UTF-8")]
+    Text,
+    #[error("invalid {0}")]
+    Invalid(&'static str),
+}
+
+/// A value that has been validated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Value<'a> {
+    code: u8,
+    /// What follows the code and the size.
+    data: &'a [u8],
+    raw: &'a [u8],
+}
+
+/// The identity of a described type.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Descriptor<'a> {
+    Code(u64),
+    Name(&'a [u8]),
+}
+
+impl Descriptor<'_> {
+    /// Returns the code, also for one of the `names`, which belong to consecutive codes from `first`.
+    #[inline]
+    pub fn resolve(self, first: u64, names: &[&str]) -> Option<u64> {
+        match self {
+            Self::Code(code) => Some(code),
+            Self::Name(name) => {
+                (first..).zip(names).find(|(_, it)| it.as_bytes() == name).map(|it| it.0)
+            }
+        }
+    }
+}
+
+#[inline]
+fn take<'a>(input: &mut &'a [u8], length: usize) -> Result<&'a [u8], DecodeError> {
+    input.split_off(..length).ok_or(DecodeError::Size)
+}
+
+/// Takes a size or a count of a value with this `code`.
+#[inline]
+fn take_length(input: &mut &[u8], code: u8) -> Result<usize, DecodeError> {
+    let bytes = take(input, if code & 0x10 == 0 { 1 } else { 4 })?;
+    Ok(bytes.iter().fold(0, |length, byte| length << 8 | usize::from(*byte)))
+}
+
+#[inline]
+fn take_data<'a>(input: &mut &'a [u8], code: u8) -> Result<&'a [u8], DecodeError> {
+    let length = match code {
+        0x40..=0x45 => 0,
+        0x50..=0x56 => 1,
+        0x60 | 0x61 => 2,
+        0x70..=0x74 => 4,
+        0x80..=0x84 => 8,
+        0x94 | 0x98 => 16,
+        0xa0 | 0xa1 | 0xa3 | 0xb0 | 0xb1 | 0xb3 | 0xc0 | 0xc1 | 0xd0 | 0xd1 | 0xe0 | 0xf0 => {
+            take_length(input, code)?
+        }
+        _ => return Err(DecodeError::UnknownCode(code)),
+    };
+    take(input, length)
+}
+
+/// Takes any descriptors and the code after them. The specification reserves descriptors of other types.
+#[inline]
+fn take_constructor(input: &mut &[u8]) -> Result<(u8, usize), DecodeError> {
+    for descriptors in 0..MAX_DEPTH {
+        match take(input, 1)?[0] {
+            code::DESCRIBED => match take(input, 1)?[0] {
+                code @ (0x44 | 0x53 | 0x80) => _ = take_data(input, code)?,
+                code @ (0xa3 | 0xb3) if take_data(input, code)?.len() <= 255 => {}
+                _ => return Err(DecodeError::Invalid("descriptor")),
+            },
+            code => return Ok((code, descriptors)),
+        }
+    }
+    Err(DecodeError::TooDeep)
+}
+
+/// Validates the data of a value. The recursion ends after `depth` levels.
+#[inline]
+fn validate(code: u8, data: &[u8], depth: usize, elements: &mut usize) -> Result<(), DecodeError> {
+    match code {
+        0xa1 | 0xa3 | 0xb1 | 0xb3 if !data.is_ascii() && str::from_utf8(data).is_err() => {
+            Err(DecodeError::Text)
+        }
+        0xc0.. => validate_members(code, data, depth, elements),
+        _ => Ok(()),
+    }
+}
+
+fn validate_members(
+    code: u8,
+    mut data: &[u8],
+    depth: usize,
+    elements: &mut usize,
+) -> Result<(), DecodeError> {
+    let count = take_length(&mut data, code)?;
+    *elements = elements.checked_sub(count).ok_or(DecodeError::Size)?;
+    // Some clients omit the constructor of an empty array.
+    let shared = if code >= 0xe0 && (count > 0 || !data.is_empty()) {
+        Some(take_constructor(&mut data)?)
+    } else {
+        None
+    };
+    for _ in 0..count {
+        let (code, descriptors) = shared.map_or_else(|| take_constructor(&mut data), Ok)?;
+        let depth = depth.checked_sub(1 + descriptors).ok_or(DecodeError::TooDeep)?;
+        validate(code, take_data(&mut data, code)?, depth, elements)?;
+    }
+    let has_unpaired_key = code & 0x0f == 1 && count % 2 == 1;
+    if data.is_empty() && !has_unpaired_key { Ok(()) } else { Err(DecodeError::Size) }
+}
+
+impl<'a> Value<'a> {
+    pub const NULL: Self = Self { code: code::NULL, data: &[], raw: &[code::NULL] };
+
+    /// Takes one value from the front of `input`, in time that is linear in its size.
+    #[inline]
+    pub fn take(input: &mut &'a [u8]) -> Result<Self, DecodeError> {
+        let (value, code, data, descriptors) = Self::split(input)?;
+        validate(code, data, MAX_DEPTH - descriptors, &mut (data.len() + SPARE_ELEMENTS))?;
+        Ok(value)
+    }
+
+    /// Like [`Self::take`], for an input that is exactly one value.
+    pub fn parse(mut input: &'a [u8]) -> Result<Self, DecodeError> {
+        let value = Self::take(&mut input)?;
+        if input.is_empty() { Ok(value) } else { Err(DecodeError::Size) }
+    }
+
+    /// Takes a value without validating its content. Also returns the code and the data behind its
+    /// descriptors, and their number.
+    #[inline]
+    fn split(input: &mut &'a [u8]) -> Result<(Self, u8, &'a [u8], usize), DecodeError> {
+        let start = *input;
+        let (code, descriptors) = take_constructor(input)?;
+        let data = take_data(input, code)?;
+        let raw = &start[..start.len() - input.len()];
+        let value = match descriptors {
+            0 => Self { code, data, raw },
+            _ => Self { code: code::DESCRIBED, data: &raw[1..], raw },
+        };
+        Ok((value, code, data, descriptors))
+    }
+
+    /// The type. Strings, lists and other types of variable width have the code of their widest form.
+    #[inline]
+    pub fn code(self) -> u8 {
+        match self.code {
+            0x45 => code::LIST,
+            0xa0.. => self.code | 0x10,
+            code => code,
+        }
+    }
+
+    /// The whole encoding. That of an array's element lacks the code.
+    #[inline]
+    pub fn raw(self) -> &'a [u8] {
+        self.raw
+    }
+
+    /// The encoding without the code and the size.
+    #[inline]
+    pub fn data(self) -> &'a [u8] {
+        self.data
+    }
+
+    #[inline]
+    pub fn is_null(self) -> bool {
+        self.code == code::NULL
+    }
+
+    #[inline]
+    pub fn as_bool(self) -> Option<bool> {
+        match self.code {
+            0x41 | 0x42 => Some(self.code == 0x41),
+            0x56 => Some(self.data != [0]),
+            _ => None,
+        }
+    }
+
+    /// An unsigned integer of any width.
+    #[inline]
+    pub fn as_unsigned(self) -> Option<u64> {
+        matches!(self.code, 0x43 | 0x44 | 0x50 | 0x52 | 0x53 | 0x60 | 0x70 | 0x80)
+            .then(|| self.data.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)))
+    }
+
+    /// An integer of any width, or the milliseconds of a timestamp.
+    #[inline]
+    pub fn as_integer(self) -> Option<i64> {
+        match (self.code, self.data.split_first()) {
+            (0x51 | 0x54 | 0x55 | 0x61 | 0x71 | 0x81 | code::TIMESTAMP, Some((first, rest))) => {
+                let first = i64::from(first.cast_signed());
+                Some(rest.iter().fold(first, |number, byte| number << 8 | i64::from(*byte)))
+            }
+            _ => self.as_unsigned()?.try_into().ok(),
+        }
+    }
+
+    /// The content of a binary, a string or a symbol.
+    #[inline]
+    pub fn as_bytes(self) -> Option<&'a [u8]> {
+        matches!(self.code, 0xa0..0xc0).then_some(self.data)
+    }
+
+    /// The content of a string or a symbol, which is UTF-8.
+    #[inline]
+    pub fn as_text(self) -> Option<&'a [u8]> {
+        matches!(self.code(), code::STRING | code::SYMBOL).then_some(self.data)
+    }
+
+    pub fn as_str(self) -> Option<&'a str> {
+        str::from_utf8(self.as_text()?).ok()
+    }
+
+    #[inline]
+    pub fn as_described(self) -> Option<(Descriptor<'a>, Self)> {
+        let mut rest = (self.code == code::DESCRIBED).then_some(self.data)?;
+        let descriptor = Self::split(&mut rest).ok()?.0;
+        let descriptor =
+            descriptor.as_unsigned().map_or(Descriptor::Name(descriptor.data), Descriptor::Code);
+        Some((descriptor, Self::split(&mut rest).ok()?.0))
+    }
+
+    /// The members of a list or an array, or the keys and values of a map in turn. Other values have
+    /// none. The elements of an array lose their descriptor.
+    #[inline]
+    pub fn items(self) -> Items<'a> {
+        let mut rest = self.data;
+        let count =
+            if self.code >= 0xc0 { take_length(&mut rest, self.code).unwrap_or(0) } else { 0 };
+        let shared = (self.code >= 0xe0).then(|| take_constructor(&mut rest).ok()).flatten();
+        Items { rest, count, shared_code: shared.map(|(code, _)| code) }
+    }
+
+    /// The entries of a map. Other values have none.
+    #[inline]
+    pub fn entries(self) -> impl Iterator<Item = (Self, Self)> {
+        let mut items = if self.code() == code::MAP { self.items() } else { Self::NULL.items() };
+        std::iter::from_fn(move || items.next().zip(items.next()))
+    }
+
+    /// The value of the entry whose key is this string or symbol, or null.
+    #[must_use]
+    pub fn get(self, name: &str) -> Self {
+        let entry = self.entries().find(|(key, _)| key.as_text() == Some(name.as_bytes()));
+        entry.map_or(Self::NULL, |(_, value)| value)
+    }
+
+    /// The first members of a list, and null for those that it omits.
+    #[inline]
+    pub fn fields<const N: usize>(self) -> [Self; N] {
+        let mut items = if self.code() == code::LIST { self.items() } else { Self::NULL.items() };
+        std::array::from_fn(|_| items.next().unwrap_or(Self::NULL))
+    }
+
+    /// Like [`Self::fields`], for a described list.
+    pub fn described_fields<const N: usize>(self) -> [Self; N] {
+        self.as_described().map_or(Self::NULL, |(_, list)| list).fields()
+    }
+}
+
+/// See [`Value::items`].
+#[derive(Debug, Clone)]
+pub struct Items<'a> {
+    rest: &'a [u8],
+    count: usize,
+    shared_code: Option<u8>,
+}
+
+impl<'a> Iterator for Items<'a> {
+    type Item = Value<'a>;
+
+    #[inline]
+    fn next(&mut self) -> Option<Value<'a>> {
+        self.count = self.count.checked_sub(1)?;
+        match self.shared_code {
+            Some(code) => {
+                take_data(&mut self.rest, code).ok().map(|data| Value { code, data, raw: data })
+            }
+            None => Some(Value::split(&mut self.rest).ok()?.0),
+        }
+    }
+}
