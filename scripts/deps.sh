@@ -5,7 +5,7 @@
 #   librocksdb       compiled from source if the system has no suitable version, or ROCKSDB=source
 #   libclang         RocksDB bindings (bindgen)
 #   make             jemalloc
-#   python3 + venv   the end-to-end tests with pika
+#   python3 + venv   the end-to-end tests with pika; its headers, to compile Qpid Proton
 #   openssl          certificates for the TLS tests
 #   haproxy          the load balancer tests
 #   mosquitto_pub    the MQTT client tests
@@ -32,6 +32,7 @@ has_libclang() {
     compgen -G '/usr/lib/llvm-*/lib/libclang[-.][0-9s]*' >/dev/null || [ -n "${LIBCLANG_PATH:-}" ]
 }
 has_venv() { python3 -c 'import ensurepip, venv' 2>/dev/null; }
+has_python_headers() { [ -f "$(python3 -c 'import sysconfig; print(sysconfig.get_path("include"))' 2>/dev/null)/Python.h" ]; }
 
 packages=()
 command -v "${CXX:-c++}" >/dev/null || packages+=(g++)
@@ -40,6 +41,7 @@ command -v make >/dev/null || packages+=(make)
 if [ "$rocksdb" = system ] && command -v apt-get >/dev/null; then packages+=(librocksdb-dev); fi
 if [ -n "$for_tests" ]; then
   has_venv || packages+=(python3 python3-venv)
+  has_python_headers || packages+=(python3-dev)
   { command -v prometheus && command -v promtool; } >/dev/null || packages+=(prometheus)
   command -v openssl >/dev/null || packages+=(openssl)
   PATH=$PATH:/usr/sbin command -v haproxy >/dev/null || packages+=(haproxy)

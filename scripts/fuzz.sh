@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs the cargo-fuzz targets in tests/fuzz. Installs cargo-fuzz if it is missing.
 #
-#   TARGET         client, config, erlang, frames, mqtt, recovery, session, stomp or tables (default: all)
+#   TARGET         the name of a file in tests/fuzz/fuzz_targets, such as frames (default: all)
 #   SECONDS_EACH   run time per target (default: 600)
 #
 # The corpus accumulates in tests/fuzz/corpus, and failing inputs are saved in tests/fuzz/artifacts.
@@ -36,7 +36,7 @@ for target in $targets; do
       cp "$dir/seeds/$target"/* "$corpus"
       options=(-timeout=5 -max_len=4096)
       ;;
-    mqtt | stomp)
+    amqp10* | mqtt | stomp)
       cp "$dir/seeds/$target"/* "$corpus"
       options=(-timeout=2 -max_len=4096 -len_control=0 -rss_limit_mb=512)
       ;;

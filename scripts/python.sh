@@ -4,7 +4,8 @@
 set -euo pipefail
 pika=1.5.2
 # By default, the other clients of `make test`. `make deps` installs them, so that no test times out doing so.
-[ $# -gt 0 ] || set -- celery==5.7.0 kombu==5.7.0 paho-mqtt==2.2.0 stomp.py==9.0.0 websocket-client==1.9.2
+[ $# -gt 0 ] || set -- rabbitmq-amqp-python-client==1.0.1 python-qpid-proton==0.40.0 celery==5.7.0 kombu==5.7.0 \
+  paho-mqtt==2.2.0 stomp.py==9.0.0 websocket-client==1.9.2
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/leveret/python/pika-$pika-${1/==/-}
 if [ ! -x "$cache/ready" ]; then
   mkdir -p "$cache"

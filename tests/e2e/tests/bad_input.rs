@@ -34,13 +34,18 @@ fn connection_error(failure: &ClientError) -> (u16, &str) {
 #[test]
 fn unsupported_protocol_header_gets_supported_header() {
     let broker = Broker::start();
-    for header in [b"AMQP\x00\x01\x00\x00", b"AMQP\x00\x00\x08\x00", b"GET / HT", b"rubbish!"] {
+    for (header, expected) in [
+        (b"AMQP\x00\x01\x00\x00", b"AMQP\x03\x01\x00\x00"),
+        (b"AMQP\x00\x00\x08\x00", PROTOCOL_HEADER),
+        (b"GET / HT", PROTOCOL_HEADER),
+        (b"rubbish!", PROTOCOL_HEADER),
+    ] {
         let mut client = Client::connect_raw(broker.amqp).unwrap();
         client.write(header).unwrap();
         let response = client.read_bytes(8).unwrap();
-        // RabbitMQ 4.3 also supports AMQP 1.0 and prefers its header.
+        // RabbitMQ 4.3 prefers the header of AMQP 1.0.
         let is_other_version = !broker.is_leveret() && response.starts_with(b"AMQP");
-        assert!(response == PROTOCOL_HEADER || is_other_version, "{header:?}: {response:?}");
+        assert!(response == expected || is_other_version, "{header:?}: {response:?}");
         if is_other_version {
             continue;
         }

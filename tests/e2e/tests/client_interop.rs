@@ -24,7 +24,7 @@ use lapin::{
 };
 
 /// Runs `future` on a new runtime with a timeout of one minute.
-fn run_with_timeout<F: Future<Output = ()>>(future: F) {
+pub(crate) fn run_with_timeout<F: Future<Output = ()>>(future: F) {
     let runtime = tokio::runtime::Runtime::new().expect("failed to create a runtime");
     runtime.block_on(async {
         tokio::time::timeout(Duration::from_mins(1), future).await.expect("the test timed out");

@@ -2,6 +2,7 @@
 //!
 //! To test a new type, implement [`Store`] and add a `conformance!` line at the end of this file.
 
+mod links;
 mod work_queues;
 
 use std::collections::BTreeMap;
@@ -18,6 +19,8 @@ use e2e::pair::await_in_sync;
 use e2e::table;
 use e2e::wait::{until, until_equal, until_some};
 use serde_json::{Value, json};
+
+use crate::client_interop::run_with_timeout;
 
 /// The name under which a client declares the store. It is also the routing key.
 const NAME: &str = "orders";
@@ -46,6 +49,7 @@ trait Store {
     const EMPTY_REASON: &str = "purged";
     /// Whether clients consume from the store itself, so that the rules about consumers apply.
     const HAS_CONSUMERS: bool = true;
+    const IS_STREAM: bool = false;
 
     /// Creates the objects that the store depends on.
     fn prepare(_: &Cluster) {}
@@ -120,6 +124,7 @@ struct Stream;
 impl Store for Stream {
     const OVERFLOW_REASON: &str = "stream_retention";
     const EMPTY_REASON: &str = "stream_retention";
+    const IS_STREAM: bool = true;
 
     fn create(client: &mut Client) -> ClientResult<()> {
         client.declare_queue(1, NAME, DURABLE, &table! { "x-queue-type" => "stream" }).map(drop)
@@ -297,6 +302,9 @@ fn limits_and_alarms_apply<S: Store>() {
     // This rule counts all discarded messages, so it precedes the others that publish.
     operator_policy_limits_the_size_and_the_excess_is_reported::<S>(&cluster);
     alarms_block_only_publishers::<S>(&mut cluster);
+    if S::HAS_CONSUMERS {
+        run_with_timeout(links::links_follow_their_credit_and_only_senders_wait::<S>(&mut cluster));
+    }
     storage_limit_blocks_publishers_on_every_node::<S>(&cluster);
 }
 

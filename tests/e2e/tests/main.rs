@@ -11,6 +11,7 @@
 )]
 
 mod access_control;
+mod amqp10;
 mod authentication;
 mod backup;
 mod bad_input;

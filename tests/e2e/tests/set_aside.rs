@@ -31,7 +31,7 @@ fn stored(api: &Api) -> Vec<String> {
     found
 }
 
-fn await_stored(api: &Api, expected: &[&str]) {
+pub(crate) fn await_stored(api: &Api, expected: &[&str]) {
     let expected: Vec<String> = expected.iter().map(|&line| line.to_owned()).collect();
     until_equal("the messages are set aside", &expected, || stored(api));
 }

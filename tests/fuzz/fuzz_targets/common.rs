@@ -1,4 +1,4 @@
-//! Drives an MQTT or STOMP session with arbitrary bytes and a scripted broker.
+//! Drives an AMQP 1.0, MQTT or STOMP session with arbitrary bytes and a scripted broker.
 //!
 //! An input consists of the client's bytes, [`SEPARATOR`] and choices. The choices select a valid
 //! login to send first, the read and write sizes, ticks, and the broker's replies and events. The
@@ -33,10 +33,13 @@ pub struct Target {
     pub check_output: fn(BytesMut, &str),
 }
 
-pub fn run(target: &Target, input: &[u8]) {
+/// Returns the client's bytes and the choices.
+pub fn split(input: &[u8]) -> (&[u8], &[u8]) {
     let split = input.windows(SEPARATOR.len()).position(|window| window == SEPARATOR);
-    let (client, choices) =
-        split.map_or((input, &[][..]), |at| (&input[..at], &input[at + SEPARATOR.len()..]));
+    split.map_or((input, &[]), |at| (&input[..at], &input[at + SEPARATOR.len()..]))
+}
+
+pub fn run(target: &Target, (client, choices): (&[u8], &[u8])) {
     let mut broker = Broker::new(Choices(Unstructured::new(choices)));
     let login = target.logins.get(broker.choices.below(target.logins.len() + 1));
     let script = [login.copied().unwrap_or_default(), client].concat();
@@ -105,6 +108,7 @@ impl Connection<'_, '_> {
                     self.session.on_tick(now, read as u64, !choices.one_in(4));
                 }
                 8 if choices.one_in(32) => self.session.evict("out of memory"),
+                9 if self.session.parks_publishes() => self.session.unpark(),
                 _ => match self.broker.event() {
                     Some(Event::Deliver(delivery)) => {
                         self.unwritten += u32::from(self.session.on_delivery(&delivery).is_some());
@@ -132,6 +136,11 @@ impl Connection<'_, '_> {
                 if may_delay && self.broker.choices.one_in(2) {
                     return;
                 }
+            } else if let Request::Publish(publish) = &request
+                && self.session.parks_publishes()
+                && self.broker.choices.one_in(8)
+            {
+                self.session.park(publish.clone());
             } else if let Err(error) = self.broker.perform(request) {
                 self.session.on_publish_refused(CHANNEL, error);
             }
@@ -158,7 +167,8 @@ impl Connection<'_, '_> {
 
     fn disconnect(&mut self) {
         self.write(usize::MAX);
-        if self.session.is_running() && self.session.withheld_bytes() == 0 {
+        let is_complete = self.session.withheld_bytes() == 0 && !self.broker.has_ended_link();
+        if self.session.is_running() && is_complete {
             assert_eq!(self.unwritten, 0, "a queue does not get its credit back");
         }
         drop(self.session.status());

@@ -35,7 +35,7 @@ const TARGET: common::Target = common::Target {
     check_output,
 };
 
-libfuzzer_sys::fuzz_target!(|input: &[u8]| common::run(&TARGET, input));
+libfuzzer_sys::fuzz_target!(|input: &[u8]| common::run(&TARGET, common::split(input)));
 
 fn check_output(mut output: BytesMut, protocol: &str) {
     let mut codec = match protocol {

@@ -21,7 +21,7 @@ const TARGET: common::Target = common::Target {
     check_output,
 };
 
-libfuzzer_sys::fuzz_target!(|input: &[u8]| common::run(&TARGET, input));
+libfuzzer_sys::fuzz_target!(|input: &[u8]| common::run(&TARGET, common::split(input)));
 
 fn check_output(output: BytesMut, _: &str) {
     let mut rest = output.trim_ascii_start();

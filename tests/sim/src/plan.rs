@@ -114,7 +114,7 @@ impl Plan {
             classic_copies,
             replaces_nodes,
             has_sole_consumer: one_in(3),
-            has_links: SimRng((!seed).rotate_left(56) ^ u64::from_be_bytes(*b"amqp-1.0")).one_in(2),
+            has_links: Self::includes_links(seed),
             delayed_seed: delayed_rng.one_in(3).then(|| delayed_rng.next_u64()),
             shovel_seed: shovel_rng.one_in(3).then(|| shovel_rng.next_u64()),
             deduplication_seed: key_rng.one_in(3).then(|| key_rng.next_u64()),
@@ -149,6 +149,10 @@ impl Plan {
     /// Whether `seed` includes the work-queue workload. A sweep asks this without making a plan.
     pub(crate) fn includes_work_queues(seed: u64) -> bool {
         SimRng((!seed).rotate_left(40) ^ u64::from_be_bytes(*b"workjobs")).one_in(4)
+    }
+
+    pub(crate) fn includes_links(seed: u64) -> bool {
+        SimRng((!seed).rotate_left(56) ^ u64::from_be_bytes(*b"amqp-1.0")).one_in(2)
     }
 
     /// Whether a seed has the MQTT and STOMP workloads whatever its faults.

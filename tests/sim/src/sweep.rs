@@ -30,6 +30,9 @@ pub(crate) struct Options {
     /// Run only seeds that include the MQTT workload.
     #[arg(long, env = "SIM_MQTT")]
     mqtt: bool,
+    /// Run only seeds that include links of AMQP 1.0.
+    #[arg(long, env = "SIM_LINKS")]
+    links: bool,
     /// Run only seeds that include the workload with default settings.
     #[arg(long, env = "SIM_DEFAULTS")]
     defaults: bool,
@@ -54,13 +57,18 @@ pub(crate) fn run(options: &Options) -> ExitCode {
     let seeds = (options.first..).filter(|seed| is_selected(Fault::first_for_seed(*seed)));
     let seeds = seeds.filter(|seed| !options.work_queues || Plan::includes_work_queues(*seed));
     let seeds = seeds.filter(|seed| !options.mqtt || Plan::includes_mqtt(*seed));
+    let seeds = seeds.filter(|seed| !options.links || Plan::includes_links(*seed));
     let seeds = seeds.filter(|seed| !options.defaults || Plan::includes_defaults(*seed));
     let seeds = Mutex::new(seeds.zip(0..options.count).map(|(seed, _)| seed));
     let counts = Mutex::new(BTreeMap::<String, u64>::new());
     let has_failed = || counts.lock().contains_key("seeds failed");
     let next_seed = || seeds.lock().next().filter(|_| !(options.fail_fast && has_failed()));
     let has_all_kinds = options.count >= kinds
-        && !(options.work_queues || options.mqtt || options.defaults || options.balance);
+        && !(options.work_queues
+            || options.mqtt
+            || options.links
+            || options.defaults
+            || options.balance);
     let is_expected = |fault| options.fault.map_or(has_all_kinds, |only| only == fault);
     let is_missed =
         |fault: Fault| is_expected(fault) && !counts.lock().contains_key(&format!("{fault:?}"));

@@ -1,7 +1,7 @@
 //! The checks of a restore that `leveretctl` and the node share.
 
 use metadata::object_name::ObjectName;
-use metadata::objects::exchange::Exchange;
+use metadata::objects::exchange::is_predeclared;
 use metadata::state::State;
 
 /// Names an object that makes `target` non-empty. Users, vhosts and named journals do not count.
@@ -13,7 +13,7 @@ pub fn find_existing_object(target: &State) -> Option<String> {
     }
     target.vhosts().find_map(|vhost| {
         let vhost = &vhost.name;
-        let exchanges = target.exchanges(vhost).filter(|exchange| !is_predeclared(exchange));
+        let exchanges = target.exchanges(vhost).filter(|exchange| !is_predeclared(&exchange.name));
         let (kind, name) = exchanges
             .map(|exchange| ("exchange", &exchange.name))
             .chain(target.policies(vhost).map(|policy| ("policy", &policy.name)))
@@ -22,8 +22,4 @@ pub fn find_existing_object(target: &State) -> Option<String> {
             .next()?;
         Some(format!("{kind} '{name}' in vhost '{vhost}'"))
     })
-}
-
-pub fn is_predeclared(exchange: &Exchange) -> bool {
-    exchange.name.is_empty() || exchange.name.starts_with("amq.")
 }

@@ -344,9 +344,12 @@ impl Publish {
 
 /// Options of other protocols that `basic.publish` lacks.
 #[derive(Debug, Clone, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "the options are independent")]
 pub struct PublishOptions {
     /// Refuse with 404 if the routing key names no queue, and nack if the queue has just been deleted.
     pub requires_queue: bool,
+    /// Refuse with 406 if no queue would get the message.
+    pub requires_route: bool,
     /// Also store the message as the retained message of its topic; an empty body deletes that.
     /// Needs `ClientSession::authorize_and_publish`.
     pub retain: bool,

@@ -6,6 +6,7 @@
 //!
 //! No input causes a panic or an allocation of more than a small multiple of its size.
 
+pub mod amqp10;
 pub mod delay;
 pub mod filter;
 pub mod group;

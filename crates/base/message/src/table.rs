@@ -208,6 +208,15 @@ pub fn get<'a>(table: &'a [u8], name: &str) -> Option<Value<'a>> {
 
 /// Copies the entries verbatim, omitting those called `name`.
 pub fn without_key(table: &[u8], name: &str) -> Vec<u8> {
+    without(table, |key| key == name.as_bytes())
+}
+
+/// The headers that operators see: no `BCC`, which is secret, and no copies of AMQP 1.0's sections.
+pub fn visible(headers: &[u8]) -> Vec<u8> {
+    without(headers, |key| key == b"BCC" || key.starts_with(crate::amqp10::SAVED_PREFIX.as_bytes()))
+}
+
+fn without(table: &[u8], is_omitted: impl Fn(&[u8]) -> bool) -> Vec<u8> {
     let mut kept = Vec::with_capacity(table.len());
     let mut reader = Reader::new(table);
     let mut start = 0;
@@ -215,7 +224,7 @@ pub fn without_key(table: &[u8], name: &str) -> Vec<u8> {
         && read_value(&mut reader).is_ok()
     {
         let end = table.len() - reader.remaining();
-        if key != name.as_bytes() {
+        if !is_omitted(key) {
             kept.extend_from_slice(&table[start..end]);
         }
         start = end;

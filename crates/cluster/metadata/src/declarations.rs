@@ -57,8 +57,7 @@ impl Declarations {
                 let source = state.exchange(&queue.vhost, &binding.source);
                 let Some(source) = source.filter(|source| source.durable) else { continue };
                 bindings.push(Binding::clone(binding));
-                let is_predeclared = source.name.is_empty() || source.name.starts_with("amq.");
-                if is_predeclared
+                if crate::objects::exchange::is_predeclared(&source.name)
                     || !seen.insert((Name::clone(&source.vhost), Name::clone(&source.name)))
                 {
                     continue;

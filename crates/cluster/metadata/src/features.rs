@@ -2,7 +2,8 @@
 //!
 //! The node that proposes a command checks the version. That suffices, because it never decreases.
 
-use crate::command::Command;
+use crate::command::{Command, DeclareExchange};
+use crate::objects::exchange::SCHEDULE_EXCHANGE;
 use crate::refusal::{Refusal, Result};
 use crate::state::State;
 use crate::{copies, scheduling};
@@ -19,6 +20,15 @@ pub(crate) struct Feature {
 
 /// The features above the initial version, newest first.
 const FEATURES: &[Feature] = &[
+    Feature {
+        name: "scheduled messages",
+        version: model::version::V2,
+        is_used_by: |command| {
+            matches!(command,
+                Command::DeclareExchange(DeclareExchange { name, .. }) | Command::DeleteExchange { name, .. }
+                if &**name == SCHEDULE_EXCHANGE)
+        },
+    },
     Feature {
         name: "changes of queue settings and pauses of groups",
         version: model::version::V2,

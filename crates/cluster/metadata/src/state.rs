@@ -229,6 +229,13 @@ impl State {
         queue.filter(|queue| queue.delayed_exchange.is_some())
     }
 
+    /// The delay queue through which a scheduled message reaches `exchange`, which may have any type.
+    pub fn waiting_queue(&self, vhost: &str, exchange: &str) -> Option<&Arc<Queue>> {
+        self.exchange(vhost, exchange)?;
+        self.delay_queue(vhost, exchange)
+            .or_else(|| self.delay_queue(vhost, crate::objects::exchange::SCHEDULE_EXCHANGE))
+    }
+
     pub fn queue_by_id(&self, id: QueueId) -> Option<&Arc<Queue>> {
         self.queues_by_id.get(&id.0)
     }

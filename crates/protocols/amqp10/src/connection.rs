@@ -300,7 +300,7 @@ impl Protocol for Connection {
     }
 
     fn reads_while_blocked(&self) -> bool {
-        !self.awaits_parked && self.cx.core.may_park(self.cx.parked_bytes)
+        !self.awaits_parked && self.cx.parked_bytes < self.cx.core.parking_capacity()
     }
 
     fn flush(&mut self) {

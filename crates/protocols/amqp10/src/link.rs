@@ -12,12 +12,15 @@ use crate::outcome::Verdict;
 
 /// Estimated memory of a buffered message, in addition to its content.
 const MESSAGE_OVERHEAD: u64 = 256;
+pub(crate) const MAX_CREDIT: u32 = 1000;
+/// The size that is assumed for the messages of a new link.
+const FIRST_MESSAGE_BYTES: u64 = 32 << 10;
 
 #[derive(Debug)]
 pub(crate) enum Link {
     Sender(Box<Sender>),
     Receiver(Box<Receiver>),
-    /// The broker has detached it, and ignores its frames until the client has too.
+    /// The broker has not attached it yet, or has detached it. Its frames are ignored.
     Detached,
 }
 
@@ -42,6 +45,8 @@ pub(crate) struct Sender {
     pub(crate) delivery_count: u32,
     pub(crate) credit: u32,
     pub(crate) unconfirmed: u32,
+    /// The size of its largest recent message.
+    recent_bytes: u64,
     /// A message whose last frame is still to come.
     pub(crate) partial: Option<(Incoming, Vec<u8>)>,
     /// Publishes that the broker cannot accept yet, oldest first.
@@ -49,12 +54,12 @@ pub(crate) struct Sender {
 }
 
 /// What the frames of a transfer say about its message.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Copy)]
 pub(crate) struct Incoming {
     pub(crate) id: u32,
     pub(crate) format: u32,
     pub(crate) is_settled: bool,
-    pub(crate) transaction: Option<Vec<u8>>,
+    pub(crate) transaction: Option<u64>,
 }
 
 /// The memory of a parked or uncommitted publish.
@@ -64,8 +69,28 @@ pub(crate) fn size_of(publish: &Publish) -> u64 {
 
 impl Sender {
     pub(crate) fn new(target: Target, own_queue: Option<String>, delivery_count: u32) -> Self {
-        let parked = VecDeque::new();
-        Self { target, own_queue, delivery_count, credit: 0, unconfirmed: 0, partial: None, parked }
+        Self {
+            target,
+            own_queue,
+            delivery_count,
+            credit: 0,
+            unconfirmed: 0,
+            recent_bytes: FIRST_MESSAGE_BYTES,
+            partial: None,
+            parked: VecDeque::new(),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn on_message(&mut self, bytes: u64) {
+        self.recent_bytes = (bytes + MESSAGE_OVERHEAD).max(self.recent_bytes / 8 * 7);
+    }
+
+    /// As many messages as several links can park without stopping their connection.
+    #[inline]
+    pub(crate) fn full_credit(&self, cx: &Context) -> u32 {
+        let count = cx.core.parking_capacity() / 4 / self.recent_bytes;
+        u32::try_from(count).map_or(MAX_CREDIT, |count| count.clamp(2, MAX_CREDIT))
     }
 
     /// Parks a publish at `index` among the others.

@@ -1,5 +1,6 @@
 //! What a client's delivery state means for its queue.
 
+use amqp10_codec::sections::requested_delay;
 use amqp10_codec::value::Value;
 use client_api::request::Outcome;
 use model::job::{ERROR_HEADER, MAX_DELAY_MS, MAX_ERROR_BYTES};
@@ -40,11 +41,8 @@ impl Verdict {
             MODIFIED => {
                 let [has_failed, is_undeliverable, annotations] = list.fields();
                 let is_failure = has_failed.as_bool() == Some(true);
-                let due_at = annotations.get("x-opt-delivery-time").as_integer();
-                let delay = due_at.map(|at| at.saturating_sub_unsigned(now));
-                let delay = delay.or(annotations.get("x-opt-delivery-delay").as_integer());
-                let delay_ms =
-                    delay.and_then(|it| it.clamp(0, MAX_DELAY_MS.into()).try_into().ok());
+                let delay_ms = requested_delay(annotations, now)
+                    .and_then(|delay| delay.min(MAX_DELAY_MS.into()).try_into().ok());
                 let outcome = match (is_undeliverable.as_bool(), delay_ms) {
                     // The client has not asked to drop the message, so it is kept even without a target.
                     (Some(true), _) => Outcome::GiveUp,
@@ -61,7 +59,7 @@ impl Verdict {
 }
 
 /// Splits a delivery state into its transaction, if it has one, and its outcome.
-pub(crate) fn split_state(state: Option<&[u8]>) -> (Option<&[u8]>, Value<'_>) {
+pub(crate) fn split_state(state: Option<&[u8]>) -> (Option<u64>, Value<'_>) {
     let state = state.and_then(|bytes| Value::parse(bytes).ok()).unwrap_or(Value::NULL);
     let code = state
         .as_described()
@@ -70,5 +68,10 @@ pub(crate) fn split_state(state: Option<&[u8]>) -> (Option<&[u8]>, Value<'_>) {
         return (None, state);
     }
     let [id, outcome] = state.described_fields();
-    (Some(id.data()), outcome)
+    (Some(transaction_id(id)), outcome)
+}
+
+/// An ID that the broker cannot have declared becomes 0, which it never declares.
+pub(crate) fn transaction_id(id: Value<'_>) -> u64 {
+    id.data().try_into().map_or(0, u64::from_be_bytes)
 }

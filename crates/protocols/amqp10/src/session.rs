@@ -9,10 +9,11 @@ pub(crate) mod transaction;
 use std::collections::{BTreeMap, BTreeSet};
 
 use amqp10_codec::frame::{Flow, Layer};
-use client_api::request::{ChannelId, Outcome, Request, Unsettled};
+use client_api::request::{ChannelId, Outcome, Publish, Request, Unsettled};
 use client_api::status::{ChannelCounts, ChannelStatus, ConsumerStatus};
 use fe2o3_amqp_types::definitions::{Handle, SessionError};
 use fe2o3_amqp_types::performatives::{Begin, Detach};
+use model::discards::DiscardReason;
 use model::id::ConsumerId;
 
 use self::deliver::{Outgoing, unsettled_of};
@@ -30,7 +31,7 @@ const WINDOW: u32 = 1 << 30;
 struct Held {
     message: Unsettled,
     handle: u32,
-    is_from_stream: bool,
+    can_return: bool,
 }
 
 #[derive(Debug, Default)]
@@ -51,11 +52,11 @@ pub(crate) struct Session {
     is_returned: bool,
     /// A delivery whose remaining frames wait for the window.
     outgoing: Option<Outgoing>,
-    /// The links with a backlog.
+    /// The links whose backlog may wait for the window.
     waiting: BTreeSet<u32>,
     /// The link whose backlog is next, so that all get their turn.
     next_waiting: u32,
-    transactions: BTreeMap<Vec<u8>, Transaction>,
+    transactions: BTreeMap<u64, Transaction>,
     counts: ChannelCounts,
 }
 
@@ -141,8 +142,11 @@ impl Session {
             && let Some(credit) = flow.link_credit
         {
             receiver.credit.on_flow(flow.delivery_count.unwrap_or(0), credit, flow.drain);
+            if !receiver.backlog.is_empty() {
+                self.waiting.insert(handle);
+                self.return_excess(cx, handle);
+            }
             cx.credited.insert(self.link_id(handle));
-            self.return_excess(cx, handle);
         }
         self.pump(cx);
         // Some clients await the end of a drain that has nothing to use up.
@@ -219,7 +223,10 @@ impl Session {
         let own_queue = match link {
             Link::Sender(mut sender) => {
                 sender.take_partial(cx);
-                while sender.unpark(cx).is_some() {}
+                while let Some((_, Publish { message, .. })) = sender.unpark(cx) {
+                    let reason = DiscardReason::QueueUnavailable;
+                    cx.core.requests.push(Request::Discard { queue: None, message, reason });
+                }
                 self.unconfirmed.retain(|_, (link, _)| *link != handle);
                 self.roll_back_all(cx, handle);
                 sender.own_queue

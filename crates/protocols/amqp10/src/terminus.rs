@@ -28,7 +28,7 @@ pub(crate) fn check_source(source: &Source, is_subscription: bool) -> Result<(),
     }
     if !is_subscription && source.distribution_mode == Some(DistributionMode::Copy) {
         return Err(Failure::not_implemented(
-            "queue browsers; use the console or `leveretctl browse`",
+            "queue browsers; use the console or `leveretctl browse_messages`",
         ));
     }
     Ok(())

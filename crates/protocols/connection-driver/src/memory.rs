@@ -241,6 +241,8 @@ impl ConnectionMemory {
         if released > 0 || needed == 0 {
             // Not reused for the next message, which must queue behind other connections.
             self.input_released += released;
+            // A publish that is offered and parked again was not released.
+            let released = if session.core().blocked_by.is_some() { 0 } else { released };
             input.resize(input.reserved().saturating_sub(released).min(needed));
         }
         if session.is_blocked() || !io.has_capacity || needed == 0 {

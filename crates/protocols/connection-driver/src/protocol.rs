@@ -375,9 +375,9 @@ impl Core {
         )))
     }
 
-    /// Whether a session that has parked this many bytes may read more.
-    pub fn may_park(&self, bytes: u64) -> bool {
-        bytes < self.incoming_capacity / 8
+    /// A session that has parked this many bytes must stop reading.
+    pub fn parking_capacity(&self) -> u64 {
+        self.incoming_capacity / 8
     }
 
     /// Returns `prefix` followed by 22 random URL-safe characters.

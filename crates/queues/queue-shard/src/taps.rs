@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use message::properties::{MessageExt as _, Properties};
-use message::table;
 use message::tap::{TapBatch, TapSource, TapSpec, TappedMessage};
+use message::{amqp10, table};
 use metadata::objects::Name;
 use model::discards::Publisher;
 use model::id::QueueId;
@@ -130,9 +130,10 @@ impl Tap {
     }
 
     fn push(&self, message: &Message, queues: &[QueueId], publisher: Option<Publisher>) {
+        let message = amqp10::unwrap_body(message);
         let properties = message.properties();
         let headers = properties.headers.filter(|headers| headers.len() <= MAX_COPIED_BYTES);
-        let headers = headers.map(|headers| table::without_key(headers, "BCC"));
+        let headers = headers.map(table::visible);
         let copy = TappedMessage {
             at: clock::to_wall_time(clock::now().0),
             exchange: message.exchange().to_owned(),

@@ -98,7 +98,7 @@ impl Gateway {
     pub(crate) async fn wait_out_holds(&mut self, publishes: &[Publish]) -> Result<(), Error> {
         let Some(mailbox) = self.record.handle.sink.mailbox().cloned() else { return Ok(()) };
         for publish in publishes {
-            while self.cx.cluster.alarms.may_hold_queues()
+            while (self.cx.cluster.alarms.may_hold_queues() || self.connection_hold().is_some())
                 && let Some(Hold { cause, release }) = self.resource_hold(publish).await
             {
                 if mailbox.is_client_gone() {

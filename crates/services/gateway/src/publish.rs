@@ -337,6 +337,11 @@ impl Gateway {
             if extra.is_scheduled {
                 targets = vec![session.schedule(name)?];
             }
+            if extra.requires_route && targets.is_empty() {
+                return Err(Error::precondition(format!(
+                    "exchange '{name}' in vhost '{vhost}' routes '{key}' to no queue; add a binding"
+                )));
+            }
         }
         self.dispatch_routed(publish, &options, &targets, mode)
     }

@@ -15,8 +15,7 @@ use crate::{Gateway, VhostSession};
 impl VhostSession {
     /// The queue in which a scheduled message to `exchange` waits.
     pub(crate) fn schedule(&self, exchange: &str) -> Result<Target, Error> {
-        let find = |exchange: &str| self.state.delay_queue(&self.vhost, exchange);
-        let queue = find(exchange).or_else(|| find(SCHEDULE_EXCHANGE)).ok_or_else(|| {
+        let queue = self.state.waiting_queue(&self.vhost, exchange).ok_or_else(|| {
             Error::unavailable(format!(
                 "exchange '{SCHEDULE_EXCHANGE}' in vhost '{}', which holds scheduled messages, could \
                  not be declared; try again",
@@ -32,10 +31,10 @@ impl Gateway {
     #[inline]
     pub(crate) fn lacks_schedule(&self, publish: &Publish) -> bool {
         publish.is_scheduled()
-            && self
-                .phase
-                .as_open()
-                .is_some_and(|it| it.schedule(publish.message.exchange()).is_err())
+            && self.phase.as_open().is_some_and(|it| {
+                let exchange = publish.message.exchange();
+                it.publishable_exchange(exchange).is_ok() && it.schedule(exchange).is_err()
+            })
     }
 
     /// Declares the exchange that `publish` lacks. Any user who may publish the message causes this, so

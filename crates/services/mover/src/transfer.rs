@@ -204,7 +204,7 @@ impl Plan {
             let session = model::mqtt::parse_session_queue(name);
             session.and_then(|(id, _)| state.session_owner(vhost, id)).as_deref() != Some(owner)
         });
-        match if is_delayed { state.delay_queue(vhost, name) } else { state.queue(vhost, name) } {
+        match if is_delayed { state.waiting_queue(vhost, name) } else { state.queue(vhost, name) } {
             None => skipped.queue_deleted += 1,
             // Its delay is negative now, so the exchange routes it at once.
             Some(target) if is_delayed => return copy(target, None),

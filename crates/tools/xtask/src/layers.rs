@@ -23,7 +23,7 @@ const LAYERS: &[&str] = &[
 const BEHIND_API: &[&str] = &["queues", "services"];
 
 /// The crates that serve clients. They use neither [`BEHIND_API`] nor [`DRIVERS`].
-const FRONT_ENDS: &[&str] = &["amqp", "connection-driver", "management", "mqtt", "stomp"];
+const FRONT_ENDS: &[&str] = &["amqp", "amqp10", "connection-driver", "management", "mqtt", "stomp"];
 
 /// The crates below the layer `api` that own a node's disk and links.
 const DRIVERS: &[&str] = &["cluster", "journal", "peer", "raft"];
@@ -34,6 +34,8 @@ const SINGLE_CRATE_LIBRARIES: &[(&str, &str)] = &[("rocksdb", "leveret"), ("open
 /// Crates that contain only state machines and data types, and use `clippy-pure.toml`.
 const PURE: &[&str] = &[
     "amqp",
+    "amqp10",
+    "amqp10-codec",
     "journal-activation",
     "message",
     "metadata",

@@ -6,7 +6,7 @@ use message::properties::Properties;
 use message::table::{self, Value};
 use bytes::Bytes;
 use client_api::mqtt::{StoredSession, StoredSubscription};
-use client_api::request::{Binding, Delivery, Error, Event, Reply, Request, Unsettled};
+use client_api::request::{Binding, Delivery, Error, Event, Flow, LinkSource, Reply, Request, Unsettled};
 use connection_driver::protocol::CHANNEL;
 use model::flow::FlowReason;
 use model::cancel::CancelReason;
@@ -28,6 +28,8 @@ const HEADERS: &[&str] = &[
     "x-mqtt-response-topic",
     "x-reply-to-topic",
     "x-correlation-id",
+    "x-death",
+    "x-amqp-1.0-properties",
     "content-length",
     "destination",
     "a:b\nmessage-id",
@@ -55,6 +57,7 @@ pub struct Broker<'a> {
     pub choices: Choices<'a>,
     consumers: Vec<ConsumerId>,
     last_consumer: u64,
+    has_links: bool,
     last_seq: u64,
     confirms: Vec<u64>,
     published: Option<Message>,
@@ -72,6 +75,7 @@ impl<'a> Broker<'a> {
             choices,
             consumers: Vec::new(),
             last_consumer: 0,
+            has_links: false,
             last_seq: 0,
             confirms: Vec::new(),
             published: None,
@@ -80,6 +84,11 @@ impl<'a> Broker<'a> {
             bindings: Vec::new(),
             state: Bytes::new(),
         }
+    }
+
+    /// The deliveries that a link has not sent end with its consumer, and need no report.
+    pub fn has_ended_link(&self) -> bool {
+        self.has_links && self.consumers.len() as u64 != self.last_consumer
     }
 
     pub fn end_connection(&mut self) {
@@ -104,6 +113,7 @@ impl<'a> Broker<'a> {
                 let mut messages = self.take(&unsettled);
                 self.requeued.append(&mut messages);
             }
+            Request::ConsumerEnded { consumer, .. } => self.consumers.retain(|it| *it != consumer),
             Request::CloseSession(close) => self.state = close.state,
             _ => {}
         }
@@ -131,10 +141,16 @@ impl<'a> Broker<'a> {
                 return Reply::QueueDeclared { queue, messages: 1, consumers: 0 };
             }
             Request::QueueDelete { .. } => return Reply::Count(1),
-            Request::Consume(_) => {
+            Request::Consume(consume) => {
                 self.last_consumer += 1;
                 let consumer = ConsumerId(self.last_consumer);
                 self.consumers.push(consumer);
+                if consume.flow == Flow::Link {
+                    self.has_links = true;
+                    let is_stream = self.choices.one_in(4);
+                    let source = if is_stream { LinkSource::Stream } else { LinkSource::Queue };
+                    return Reply::Linked { consumer, queue: QueueId(1), source };
+                }
                 let timeout = self.choices.one_in(2).then_some(Millis(1000));
                 return Reply::Consuming { consumer, queue: QueueId(1), timeout };
             }
@@ -202,6 +218,7 @@ impl<'a> Broker<'a> {
         let index = self.choices.below(self.consumers.len());
         let consumer = *self.consumers.get(index)?;
         Some(match kind {
+            15 if self.has_links => Event::GrantUnused { channel, consumer, count: 2 },
             29 => Event::ConsumerRevoked { channel, consumer },
             30 => {
                 self.consumers.remove(index);

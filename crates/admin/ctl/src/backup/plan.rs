@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use admin_api::browse::RESTORE_PARAMETER;
-use admin_api::restore::is_predeclared;
 use admin_api::shared_subscriptions::is_transient_membership;
 use amq_protocol_types::AMQPValue;
 use metadata::boot::INTERNAL_CLUSTER_ID;
@@ -13,6 +12,7 @@ use metadata::command::{
 use metadata::object_name::ObjectName;
 use metadata::objects::Name;
 use metadata::objects::binding::Destination;
+use metadata::objects::exchange::is_predeclared;
 use metadata::objects::node::NodeRole;
 use metadata::objects::policy::{ApplyTo, Policy};
 use metadata::objects::queue::Queue;
@@ -242,7 +242,7 @@ impl Plan {
     /// Adds the exchanges, bindings, policies and limits of a vhost.
     fn add_routing(&mut self, source: &State, vhost: &Name) {
         let commands = &mut self.objects;
-        for exchange in source.exchanges(vhost).filter(|exchange| !is_predeclared(exchange)) {
+        for exchange in source.exchanges(vhost).filter(|exchange| !is_predeclared(&exchange.name)) {
             commands.push(Command::DeclareExchange(DeclareExchange {
                 vhost: vhost.clone(),
                 name: exchange.name.clone(),

@@ -241,14 +241,14 @@ fn check_protocols(connections: &[Value]) -> Vec<Finding> {
     for connection in connections {
         let protocol = text(connection, "protocol");
         // The plugins of RabbitMQ connect with `Direct 0-9-1`.
-        if !protocol.is_empty() && !protocol.ends_with("0-9-1") {
+        if !protocol.is_empty() && !protocol.ends_with("0-9-1") && protocol != "AMQP 1-0" {
             *counts.entry((text(connection, "vhost"), protocol)).or_default() += 1;
         }
     }
     let finding = |((vhost, protocol), count): ((&str, &str), u64)| {
         let (level, advice) = if protocol.contains("MQTT") {
             (Level::Warning, "needs a listener on Leveret; retained messages are not migrated")
-        } else if protocol.contains("STOMP") {
+        } else if protocol.contains("STOMP") || protocol.contains("AMQP") {
             (Level::Info, "needs a listener on Leveret")
         } else {
             (Level::Warning, "Leveret does not support")

@@ -123,7 +123,7 @@ fn check_reports_what_needs_attention() {
         queues: listing(&[("busy", busy), ("s", stream), ("old", depth(7))]),
         exchanges: vec![json!({"vhost": "/", "name": "x", "messages_delayed": 4})],
         connections: Vec::from(
-            ["MQTT 5-0", "Web STOMP 1.2", "AMQP 1-0", "AMQP 0-9-1"]
+            ["MQTT 5-0", "Web STOMP 1.2", "AMQP 1-0", "AMQP 0-9-1", "stream"]
                 .map(|name| json!({"protocol": name})),
         ),
     };
@@ -139,7 +139,7 @@ fn check_reports_what_needs_attention() {
         "(messages: 7)",
         "4 delayed",
         "MQTT 5-0, which needs a listener on Leveret; retained messages are not migrated",
-        "AMQP 1-0, which Leveret does not support",
+        "stream, which Leveret does not support",
         "delivery limit",
         "expire on RabbitMQ",
     ];

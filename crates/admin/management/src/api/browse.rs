@@ -131,7 +131,7 @@ struct QueuedMessage {
     expires_in_ms: Option<u64>,
     exchange: String,
     routing_key: String,
-    /// The AMQP properties, with the headers in `headers`. The `BCC` header is hidden.
+    /// The AMQP properties, with the headers in `headers`. `BCC` and `x-amqp-1.0-*` are hidden.
     #[serde(serialize_with = "serialize_properties")]
     #[schema(value_type = MessageProperties)]
     properties: Vec<u8>,
@@ -361,11 +361,10 @@ async fn scan(
     }
 }
 
-/// The encoded headers without `BCC`, which consumers must not see.
 fn visible_headers(message: &Message) -> Option<Vec<u8>> {
     let headers = message.headers()?;
     let is_shown = headers.len() <= MAX_HEADER_BYTES && message.check_properties().is_ok();
-    is_shown.then(|| message::table::without_key(headers, "BCC"))
+    is_shown.then(|| message::table::visible(headers))
 }
 
 /// Returns the state and the dead-letter reason, named as in `x-death`.

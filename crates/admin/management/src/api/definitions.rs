@@ -42,6 +42,7 @@ use metadata::limits::Limits;
 use metadata::object_name::ObjectName;
 use metadata::objects::Name;
 use metadata::objects::binding::{Binding, Destination};
+use metadata::objects::exchange::is_predeclared;
 use metadata::objects::parameter::GlobalParameter;
 use metadata::objects::policy::{ApplyTo, Policy};
 use metadata::refusal::RefusalKind;
@@ -195,9 +196,7 @@ fn add_objects<'a>(cx: &'a RequestContext, file: &mut Definitions<'a>, name: &'a
         queue.exclusive_owner.is_none() && !queue.is_internal() && !is_transient_group(state, queue)
     });
     file.queues.extend(queues.map(|queue| QueueDefinition::new(queue, vhost, state)));
-    let exchanges = state
-        .exchanges(name)
-        .filter(|exchange| !exchange.name.is_empty() && !is_predeclared(&exchange.name));
+    let exchanges = state.exchanges(name).filter(|exchange| !is_predeclared(&exchange.name));
     file.exchanges.extend(exchanges.map(|exchange| ExchangeDefinition::new(exchange, vhost)));
     let bindings = state.bindings(name).filter(|binding| match &binding.destination {
         Destination::Queue(queue) => {
@@ -447,7 +446,7 @@ pub fn plan_import(
                     entry.get("durable").is_some_and(|durable| durable == false)
                 }
                 Section::Exchanges if entry.get("name").is_some_and(|name| name == "") => true,
-                Section::Exchanges => is_predeclared(name),
+                Section::Exchanges => !name.is_empty() && is_predeclared(name),
                 Section::Queues => name.starts_with("amq."),
                 _ => false,
             };
@@ -798,8 +797,4 @@ fn parse_binding(entry: BindingDefinition, vhost: &str) -> ApiResult<Binding> {
         routing_key: validate_short_string("routing_key", entry.routing_key)?.into(),
         arguments: arguments::import(entry.arguments, entry.encoded_arguments)?,
     })
-}
-
-fn is_predeclared(exchange: &str) -> bool {
-    exchange.starts_with("amq.") && exchange != metadata::objects::exchange::SCHEDULE_EXCHANGE
 }

@@ -11,7 +11,6 @@ use crate::refusal::{Refusal, Result};
 use crate::routes::federation::MAX_HOPS_KEY;
 use crate::state::State;
 use crate::{arguments, quoted};
-use model::version::V2;
 
 impl State {
     /// Validates `exchange.declare`. Returns the existing exchange if it is equivalent, or `None`
@@ -38,7 +37,7 @@ impl State {
             check_equivalent(existing, declare, kind)?;
             return Ok(Some(Arc::clone(existing)));
         }
-        if !(&*declare.name == SCHEDULE_EXCHANGE && declare.is_delayed() && self.version() >= V2) {
+        if !(is_own_schedule(&declare.name, access) && declare.is_delayed()) {
             check_not_reserved("exchange", &declare.name)?;
         }
         check_new_exchange(self, declare, kind, access)?;
@@ -90,7 +89,7 @@ impl State {
         access: Option<&Access>,
     ) -> Result<Option<Arc<Exchange>>> {
         check_not_default_exchange(name)?;
-        if name.starts_with("amq.") {
+        if name.starts_with("amq.") && !is_own_schedule(name, access) {
             return Err(Refusal::access_refused(format!(
                 "deletion of system {} not allowed",
                 quoted::exchange(vhost, name)
@@ -105,6 +104,11 @@ impl State {
         }
         Ok(Some(Arc::clone(existing)))
     }
+}
+
+/// Whether the broker or a restore, but no client, acts on the exchange for scheduled messages.
+fn is_own_schedule(name: &str, access: Option<&Access>) -> bool {
+    name == SCHEDULE_EXCHANGE && access.is_none()
 }
 
 fn check_equivalent(existing: &Exchange, declare: &DeclareExchange, kind: ExchangeKind) -> Result {

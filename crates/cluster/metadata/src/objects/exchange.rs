@@ -10,6 +10,11 @@ use crate::objects::Name;
 /// use, and is the only one with a reserved name that definitions and backups contain.
 pub const SCHEDULE_EXCHANGE: &str = "amq.scheduled";
 
+/// Whether every virtual host has an exchange of this name from the start.
+pub fn is_predeclared(name: &str) -> bool {
+    name.is_empty() || (name.starts_with("amq.") && name != SCHEDULE_EXCHANGE)
+}
+
 /// A declared exchange.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Exchange {

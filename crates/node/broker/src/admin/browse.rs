@@ -1,5 +1,6 @@
 //! Reads pages of messages from the node that serves a queue, and restores them from a backup.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -199,7 +200,15 @@ pub(super) fn to_browsed(
     now: Timestamp,
     max_body_bytes: Option<usize>,
 ) -> Option<BrowsedMessage> {
-    let message = delivery::with_error(message?, error.as_deref());
+    let mut message = delivery::with_error(message?, error.as_deref());
+    let mut body_bytes = meta.bytes;
+    // Backups and moves read whole bodies, which must stay as they are.
+    if max_body_bytes.is_some()
+        && let Cow::Owned(plain) = message::amqp10::unwrap_body(&message)
+    {
+        body_bytes = plain.body().len().try_into().unwrap_or(body_bytes);
+        message = plain;
+    }
     Some(BrowsedMessage {
         seq,
         state: match (meta.dead_letter_reason, stage) {
@@ -214,7 +223,7 @@ pub(super) fn to_browsed(
         ttl: meta.expires_at.map(|expires_at| Millis(expires_at.0.saturating_sub(now.0))),
         // Backups read whole bodies, and have no use for the time.
         arrived_at: max_body_bytes.and(arrived_at).map(|at| runtime::clock::to_wall_time(at.0)),
-        body_bytes: meta.bytes,
+        body_bytes,
         message: match max_body_bytes {
             None => message.detach(),
             Some(max_bytes) => {

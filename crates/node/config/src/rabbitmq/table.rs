@@ -221,7 +221,9 @@ static RULES: Rules = &[
         Unnecessary("it tunes RabbitMQ's plugin")),
 
     // Other plugins
-    ("stream.* amqp1_0.* session_max_per_connection link_max_per_session", Ignored("the stream protocol and AMQP 1.0 are not served")),
+    ("stream.*", Ignored("the stream protocol is not served")),
+    ("amqp1_0.*", Ignored("AMQP 1.0 is built in, and uses default_vhost and auth.anonymous_user")),
+    ("session_max_per_connection link_max_per_session", Ignored("sessions count as channels, and each may have 256 links")),
     ("shovel.shovels", RefusedUnless(|input| input.value.is_empty(), "define each static shovel with leveretctl set_parameter shovel")),
     ("shovel.*", Ignored("set these options in each shovel")),
     ("federation.* amqp_client.* amqp10_client.* event_exchange.* tracing.*", Ignored("Leveret does not have this plugin")),

@@ -137,7 +137,7 @@ impl Connection {
             hostname: None,
             max_frame_size: self.config.limits.frame_size.into(),
             channel_max: self.max_channel().into(),
-            // The specification asks for half of the time that is enforced, and clients use all of it.
+            // A quarter of the time that is enforced, because some clients use all of it.
             idle_time_out: Some(u32::from(self.config.heartbeat) * 500).filter(|it| *it > 0),
             outgoing_locales: None,
             incoming_locales: None,

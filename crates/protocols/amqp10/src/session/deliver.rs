@@ -91,9 +91,11 @@ impl Session {
             self.next_waiting = handle + 1;
             let receiver =
                 self.receiver(handle).filter(|it| it.credit.has_credit() && !it.is_closing);
-            match receiver.and_then(|it| it.pop(cx)) {
-                Some(delivery) => self.send_delivery(cx, handle, &delivery),
-                None => _ = self.waiting.remove(&handle),
+            if let Some(delivery) = receiver.and_then(|it| it.pop(cx)) {
+                self.send_delivery(cx, handle, &delivery);
+            } else {
+                self.waiting.remove(&handle);
+                self.return_excess(cx, handle);
             }
         }
     }
@@ -192,10 +194,10 @@ impl Session {
         cx.core.outbox.mark_delivery(delivery, start);
         let Some(receiver) = self.receiver(handle) else { return };
         receiver.credit.on_finished(1);
-        let (message, is_from_stream) = (unsettled_of(delivery), !receiver.can_return());
+        let (message, can_return) = (unsettled_of(delivery), receiver.can_return());
         let is_tracked = receiver.queue_consumer().is_some();
         if let Some(id) = transfer.delivery_id.filter(|_| !transfer.settled) {
-            self.unsettled.insert(id, Held { message, handle, is_from_stream });
+            self.unsettled.insert(id, Held { message, handle, can_return });
             self.counts.delivered += 1;
         } else if is_tracked {
             cx.core.requests.settle_batch(channel, Outcome::Accept).push(message);

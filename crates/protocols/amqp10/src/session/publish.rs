@@ -1,7 +1,7 @@
 //! Transfers from the client, their outcomes, and the credit for more.
 
 use amqp10_codec::frame::Transfer;
-use amqp10_codec::sections::Sections;
+use amqp10_codec::sections::{Sections, requested_delay};
 use client_api::request::{Error, Event, Publish, PublishOptions};
 use fe2o3_amqp_types::definitions::{AmqpError, LinkError};
 use fe2o3_amqp_types::messaging::{Rejected, Released};
@@ -14,14 +14,12 @@ use super::{Session, unattached};
 use crate::address::{Address, Form};
 use crate::context::{Context, Origin, Pending, encode};
 use crate::failure::{Failure, Scope};
-use crate::link::{Incoming, Link, Target};
+use crate::link::{Incoming, Link, MAX_CREDIT, Target};
 use crate::{management, outcome};
 
-/// The credit of a link. It is renewed when half of it is used.
-const CREDIT: u32 = 1000;
 /// A link with this many unconfirmed messages gets no credit, so that a queue without a leader does not
 /// take the publish window of the whole connection.
-const MAX_UNCONFIRMED: u32 = 3 * CREDIT;
+const MAX_UNCONFIRMED: u32 = 3 * MAX_CREDIT;
 
 impl Session {
     /// Returns the publish that the frame completes, if the broker may have it now.
@@ -32,10 +30,14 @@ impl Session {
         payload: &[u8],
     ) -> Result<Option<Publish>, Failure> {
         let &Transfer { handle, delivery_id, format, .. } = transfer;
+        let transaction = transfer.state.and_then(|state| outcome::split_state(Some(state)).0);
         self.next_incoming_id = self.next_incoming_id.wrapping_add(1);
         let sender = match self.links.get_mut(&handle) {
             Some(Link::Sender(sender)) => sender,
-            Some(Link::Detached) => return Ok(None),
+            Some(Link::Detached) => {
+                self.fail_transaction(transaction, "one of its links was detached");
+                return Ok(None);
+            }
             _ => return Err(unattached(handle)),
         };
         let (mut incoming, mut bytes) = if let Some(partial) = sender.partial.take() {
@@ -43,15 +45,13 @@ impl Session {
         } else {
             let id = delivery_id
                 .ok_or_else(|| Failure::malformed("a first transfer has no delivery ID"))?;
-            // Credit that was withdrawn may still be used. The memory budget limits a client that ignores it.
+            // The memory budget limits a client that ignores its credit.
             sender.credit = sender.credit.saturating_sub(1);
             sender.delivery_count = sender.delivery_count.wrapping_add(1);
             (Incoming { id, format, is_settled: false, transaction: None }, Vec::new())
         };
         incoming.is_settled |= transfer.settled;
-        if transfer.state.is_some() {
-            incoming.transaction = outcome::split_state(transfer.state).0.map(<[u8]>::to_vec);
-        }
+        incoming.transaction = incoming.transaction.or(transaction);
         let (held, limit) = (bytes.len() as u64, cx.core.limits.message_size);
         let is_too_large = held + payload.len() as u64 > limit;
         if transfer.more && !transfer.aborted && !is_too_large {
@@ -61,11 +61,13 @@ impl Session {
             return Ok(None);
         }
         cx.usage.replace(held, 0);
+        sender.on_message(held + payload.len() as u64);
         let result = if transfer.aborted {
             Ok(None)
         } else if is_too_large {
             let text =
                 format!("the message is larger than {limit} bytes; raise limits.message_size");
+            self.fail_transaction(incoming.transaction, &text);
             self.detach(cx, handle, &Failure::link(LinkError::MessageSizeExceeded, text));
             Ok(None)
         } else if bytes.is_empty() {
@@ -93,7 +95,8 @@ impl Session {
         let Some(Link::Sender(sender)) = self.links.get_mut(&handle) else { return Ok(None) };
         // RabbitMQ's Python client puts the empty body of a request first.
         let is_management = matches!(sender.target, Target::Management(_));
-        let bytes = bytes.strip_prefix(b"\x00\x53\x77\x40").filter(|_| is_management).unwrap_or(bytes);
+        let bytes =
+            bytes.strip_prefix(b"\x00\x53\x77\x40").filter(|_| is_management).unwrap_or(bytes);
         let sections = Sections::parse(bytes).map_err(|error| {
             Failure::link(AmqpError::DecodeError, format!("cannot decode the message: {error}"))
         })?;
@@ -129,19 +132,23 @@ impl Session {
                 return Ok(None);
             }
         };
-        let delay = sections.delay(cx.core.timers.wall_time());
+        let delay = requested_delay(sections.annotations.value, cx.core.timers.wall_time())
+            .filter(|delay| *delay > 0);
         let (message, claims_other_user) = convert(cx, address, &sections, delay)?;
         let requires_queue = matches!(sender.target, Target::Fixed(_)) && address.queue().is_some();
-        let options = (requires_queue || delay.is_some()).then(|| {
+        // The outcome of a message in a transaction cannot say that it was unroutable.
+        let requires_route = incoming.transaction.is_some() && address.form != Form::Topic;
+        let options = (requires_queue || requires_route || delay.is_some()).then(|| {
             Box::new(PublishOptions {
                 requires_queue,
+                requires_route,
                 is_scheduled: delay.is_some(),
                 ..PublishOptions::default()
             })
         });
         let mut publish = Publish { channel, confirm: None, mandatory: false, message, options };
         self.counts.published += 1;
-        if let Some(id) = &incoming.transaction {
+        if let Some(id) = incoming.transaction {
             return self.enlist(cx, id, incoming, publish).map(|()| None);
         }
         if !incoming.is_settled {
@@ -172,11 +179,7 @@ impl Session {
         if failure.scope != Scope::Link {
             return Err(failure);
         }
-        if let Some(transaction) =
-            incoming.transaction.as_ref().and_then(|id| self.transactions.get_mut(id))
-        {
-            transaction.fail(&failure.description);
-        }
+        self.fail_transaction(incoming.transaction, &failure.description);
         if incoming.is_settled {
             self.detach(cx, handle, &failure);
         } else {
@@ -193,11 +196,12 @@ impl Session {
     #[inline]
     pub(super) fn replenish(&mut self, cx: &mut Context, handle: u32) {
         if let Some(sender) = self.sender(handle)
-            && sender.credit <= CREDIT / 2
+            && let credit = sender.full_credit(cx)
+            && sender.credit <= credit / 2
             && sender.unconfirmed < MAX_UNCONFIRMED
             && sender.parked.is_empty()
         {
-            sender.credit = CREDIT;
+            sender.credit = credit;
             self.send_flow(cx, Some(handle));
         }
     }
@@ -208,7 +212,7 @@ impl Session {
         let (handle, id) = self.unconfirmed.remove(&number)?;
         let sender = self.sender(handle)?;
         sender.unconfirmed -= 1;
-        if sender.credit <= CREDIT / 2 {
+        if sender.unconfirmed == MAX_UNCONFIRMED - 1 {
             self.replenish(cx, handle);
         }
         Some(id)
@@ -267,16 +271,14 @@ impl Session {
         Ok(())
     }
 
-    /// Keeps the publish that was pulled last, and stops its link.
+    /// Keeps the publish that was pulled last. Its link gets no more credit, but keeps what it has: Proton
+    /// would take credit that is withdrawn under a transfer as unlimited.
     pub(crate) fn park(&mut self, cx: &mut Context, publish: Publish) {
         let origin @ Origin { link, .. } = cx.last_publish;
         let Some(sender) = self.sender(link.handle) else { return };
         sender.park(cx, 0, origin, publish);
         cx.unparked.remove(&link);
         cx.parked.insert(link);
-        if std::mem::take(&mut sender.credit) > 0 {
-            self.send_flow(cx, Some(link.handle));
-        }
     }
 
     /// Takes the oldest parked publish of a link. If there is none, the link gets credit again.

@@ -49,7 +49,7 @@ impl Session {
 
     #[inline]
     pub(super) fn settle(&mut self, cx: &mut Context, held: Held, verdict: &Verdict) {
-        if let Some(error) = verdict.error.as_ref().filter(|_| !held.is_from_stream) {
+        if let Some(error) = verdict.error.as_ref().filter(|_| held.can_return) {
             let note = Some(Note::Error(error.clone()));
             cx.call(Request::Note { delivery: held.message, note }, Pending::Nothing);
         }

@@ -15,7 +15,7 @@ use super::{Held, Session};
 use crate::context::{Context, Pending, encode};
 use crate::failure::{Failure, Scope};
 use crate::link::{Incoming, size_of};
-use crate::outcome::Verdict;
+use crate::outcome::{Verdict, transaction_id};
 
 const MAX_TRANSACTIONS: usize = 16;
 const DECLARE: u64 = 0x31;
@@ -55,7 +55,7 @@ impl Transaction {
         self.settlements.len()
     }
 
-    pub(super) fn fail(&mut self, problem: &str) {
+    fn fail(&mut self, problem: &str) {
         self.problem.get_or_insert_with(|| problem.to_owned());
     }
 
@@ -115,18 +115,19 @@ impl Session {
                 Err(Failure::link(AmqpError::ResourceLimitExceeded, text))
             }
             Some((DECLARE, _)) => {
-                let id = cx.core.next_random().to_be_bytes().to_vec();
+                let id = cx.core.next_random().max(1);
                 cx.send_outcome(
                     self.channel,
                     incoming.id,
-                    &encode(&Declared { txn_id: id.clone().into() }),
+                    &encode(&Declared { txn_id: id.to_be_bytes().to_vec().into() }),
                 );
                 self.transactions
                     .insert(id, Transaction { coordinator: handle, ..Transaction::default() });
                 Ok(())
             }
             Some((DISCHARGE, [id, fail])) => {
-                let mut transaction = self.transactions.remove(id.data()).ok_or_else(unknown_id)?;
+                let mut transaction =
+                    self.transactions.remove(&transaction_id(id)).ok_or_else(unknown_id)?;
                 if fail.as_bool() == Some(true) {
                     self.roll_back(cx, transaction);
                     cx.accept(self.channel, incoming.id);
@@ -137,7 +138,7 @@ impl Session {
                     let publishes = std::mem::take(&mut transaction.publishes);
                     let commit =
                         Request::Commit { channel: self.id(), publishes, settlements: Vec::new() };
-                    let pending = Box::new(Commit(transaction, incoming.clone()));
+                    let pending = Box::new(Commit(transaction, *incoming));
                     cx.call(commit, Pending::Commit(self.link_id(handle), pending));
                 }
                 Ok(())
@@ -149,20 +150,27 @@ impl Session {
         }
     }
 
+    /// Keeps a transaction from committing without a message that the client has sent in it.
+    pub(super) fn fail_transaction(&mut self, id: Option<u64>, problem: &str) {
+        if let Some(transaction) = id.and_then(|id| self.transactions.get_mut(&id)) {
+            transaction.fail(problem);
+        }
+    }
+
     pub(super) fn enlist(
         &mut self,
         cx: &mut Context,
-        id: &[u8],
+        id: u64,
         incoming: &Incoming,
         publish: Publish,
     ) -> Result<(), Failure> {
-        let transaction = self.transactions.get_mut(id).ok_or_else(unknown_id)?;
+        let transaction = self.transactions.get_mut(&id).ok_or_else(unknown_id)?;
         transaction.bytes += size_of(&publish);
         cx.usage.replace(0, size_of(&publish));
         transaction.publishes.push(publish);
         if !incoming.is_settled {
             let state = TransactionalState {
-                txn_id: id.to_vec().into(),
+                txn_id: id.to_be_bytes().to_vec().into(),
                 outcome: Some(Outcome::Accepted(Accepted {})),
             };
             cx.send_outcome(self.channel, incoming.id, &encode(&state));
@@ -172,13 +180,13 @@ impl Session {
 
     pub(super) fn enlist_settlement(
         &mut self,
-        transaction: &[u8],
+        transaction: u64,
         id: u32,
         held: Held,
         verdict: Verdict,
         is_settled: bool,
     ) -> Result<(), Failure> {
-        let Some(transaction) = self.transactions.get_mut(transaction) else {
+        let Some(transaction) = self.transactions.get_mut(&transaction) else {
             self.unsettled.insert(id, held);
             return Err(Failure { scope: Scope::Session, ..unknown_id() });
         };

@@ -7,8 +7,8 @@ use std::time::Duration;
 use client_api::mailbox::Mailbox;
 use client_api::mqtt::StoredSession;
 use client_api::request::{
-    CreditRequest, Delivery, Error, Event, FetchedMessage, Publish, Reply, Request,
-    WrittenDeliveries,
+    CreditRequest, Delivery, Error, Event, FetchedMessage, Flow, LinkSource, Publish, Reply,
+    Request, WrittenDeliveries,
 };
 use client_api::session::{BoxFuture, ClientSession, Hold};
 use model::cancel::CancelReason;
@@ -26,6 +26,8 @@ pub(crate) struct BrokerState {
     pub(crate) log: Mutex<Vec<String>>,
     pub(crate) changed: Notify,
     pub(crate) full: AtomicBool,
+    /// Whether a publish that is offered during an alarm is held, a second at a time.
+    pub(crate) has_alarm: AtomicBool,
     /// The number of publishes after which `full` is set; 0 means never.
     pub(crate) full_after: AtomicUsize,
     /// Whether each publish waits a second for permission.
@@ -109,6 +111,12 @@ impl ClientSession for EchoBroker {
     }
 
     fn hold<'a>(&'a mut self, _: &'a Publish) -> BoxFuture<'a, Option<Hold>> {
+        if self.shared.has_alarm.load(Ordering::SeqCst) {
+            let release = Box::pin(tokio::time::sleep(Duration::from_secs(1)));
+            return Box::pin(async {
+                Some(Hold { cause: FlowReason::MemoryAlarm.into(), release })
+            });
+        }
         let cause =
             self.shared.hold_reason.lock().unwrap().unwrap_or(FlowReason::NoMajority).into();
         Box::pin(std::future::ready(self.shared.outage().map(|release| Hold { cause, release })))
@@ -169,6 +177,10 @@ impl ClientSession for EchoBroker {
                     let user = self.user.clone().unwrap_or_else(|| format!("{mechanism:?}"));
                     self.shared.record(format!("login {user}"));
                     Reply::Authenticated { user }
+                }
+                Request::Consume(consume) if consume.flow == Flow::Link => {
+                    let consumer = *self.consumer.insert(ConsumerId(1));
+                    Reply::Linked { consumer, queue: QueueId(1), source: LinkSource::Queue }
                 }
                 Request::Consume(_) => {
                     self.consumer = Some(ConsumerId(1));

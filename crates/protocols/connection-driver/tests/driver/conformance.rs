@@ -17,7 +17,7 @@ use crate::memory::{budget, request_credit};
 use crate::peer::{BINARY, variants, websocket_frame};
 use crate::protocols::{MIB, Protocol, Received};
 
-const OUT_OF_MEMORY: [&str; 3] = ["506", "resource_error", "0x97"];
+const OUT_OF_MEMORY: [&str; 4] = ["506", "resource_error", "0x97", "resource-limit-exceeded"];
 
 fn seconds(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
@@ -30,8 +30,14 @@ impl ServerHandle {
     }
 
     async fn raise_alarm(&self) {
+        self.shared.has_alarm.store(true, Ordering::SeqCst);
         self.mailbox.post_one(Event::Blocked(FlowReason::MemoryAlarm));
         assert_eq!(self.status().await.session.state, "blocking");
+    }
+
+    fn clear_alarm(&self) {
+        self.shared.has_alarm.store(false, Ordering::SeqCst);
+        self.mailbox.post_one(Event::Unblocked);
     }
 
     fn begin_outage(&self, duration: Duration) {
@@ -69,13 +75,16 @@ impl ServerHandle {
 async fn messages_up_to_the_maximum_size_pass_and_larger_ones_are_refused_early() {
     for variant in variants() {
         let (mut peer, _server) = variant.subscribe().await;
-        for (number, size) in (1..).zip([0, 1, 10_000, MIB]) {
+        // AMQP 1.0 does not announce the size, and counts the encoding of the body.
+        let is_counted = variant.protocol == Protocol::Amqp10;
+        for (number, size) in (1..).zip([0, 1, 10_000, if is_counted { MIB - 8 } else { MIB }]) {
             peer.publish(number, size).await;
             assert_eq!(peer.next().await, Received::Delivery(size));
             assert_eq!(peer.next().await, Received::Ack(number));
         }
-        peer.write(&peer.start_of_publish(2 * MIB)).await;
-        peer.expect_error(["406", "precondition_failed", "0x95"]).await;
+        let start = peer.start_of_publish(2 * MIB, if is_counted { 1_150_000 } else { 2000 });
+        peer.write(&start).await;
+        peer.expect_error(["406", "precondition_failed", "0x95", "message-size-exceeded"]).await;
     }
 }
 
@@ -101,7 +110,7 @@ async fn a_stalled_consumer_is_evicted_only_when_the_pool_is_full() {
 #[tokio::test(start_paused = true)]
 async fn unacknowledged_deliveries_beyond_the_pool_close_their_connection() {
     // An MQTT session sends only a window of its deliveries.
-    for variant in variants().filter(|it| matches!(it.protocol, Protocol::Amqp | Protocol::Stomp)) {
+    for variant in variants().filter(|it| !it.protocol.is_mqtt()) {
         let pool = Pool::new(MIB as u64);
         let memory = MemoryBudget { unacknowledged: pool.clone(), ..MemoryBudget::default() };
         let _neighbour = pool.charge(MIB as u64);
@@ -125,17 +134,19 @@ async fn partial_messages_are_reserved_and_evicted_for_an_active_publisher() {
     for variant in variants() {
         let memory = budget();
         let (mut active, _server) = variant.connect_with(&memory).await;
-        let (start, mut stalled) = (active.start_of_publish(MIB), Vec::new());
+        // AMQP 1.0 announces only the size of each frame, so it reserves what has arrived.
+        let length = if variant.protocol == Protocol::Amqp10 { 900_000 } else { 2000 };
+        let (start, mut stalled) = (active.start_of_publish(MIB, length), Vec::new());
         for _ in 0..30 {
             let (mut peer, _) = variant.connect_with(&memory).await;
-            peer.write(&start).await;
+            _ = timeout(Duration::from_millis(1), peer.write(&start)).await;
             stalled.push(peer);
         }
         active.expect_silence().await;
         assert!((2 << 20..3 << 20).contains(&memory.incoming.used()));
         timeout(Duration::from_millis(1), active.publish(1, 100_000)).await.unwrap();
         assert_eq!(active.next().await, Received::Ack(1));
-        timeout(seconds(6), active.publish(2, MIB)).await.unwrap();
+        timeout(seconds(6), active.publish(2, MIB - 8)).await.unwrap();
         assert_eq!(active.next().await, Received::Ack(2));
         stalled[0].expect_error(OUT_OF_MEMORY).await;
     }
@@ -176,7 +187,7 @@ async fn an_oversized_login_is_refused_before_it_is_read() {
         let (mut peer, server) = variant.start(4096, &MemoryBudget::default());
         peer.upgrade("").await;
         peer.send(variant.protocol.oversized_login()).await;
-        peer.expect_error(["501", "Bad frame", ""]).await;
+        peer.expect_error(["501", "Bad frame", "", ""]).await;
         assert!(!server.has_logged("login"));
         assert_ne!(server.closed_within(5).await, "");
     }
@@ -193,12 +204,12 @@ async fn an_alarm_blocks_a_publish_and_suspends_the_heartbeat_timeout() {
         server.wait_for("settle 1").await;
 
         peer.publish(1, 6).await;
-        sleep(seconds(60)).await;
+        peer.wait_while_blocked().await;
         assert_eq!(server.status().await.session.state, "blocked");
         assert!(!server.has_logged("publish"));
         server.deliver("q", 101, 5);
         assert_eq!(peer.next().await, Received::Delivery(5));
-        server.mailbox.post_one(Event::Unblocked);
+        server.clear_alarm();
         assert_eq!(
             [peer.next().await, peer.next().await],
             [Received::Delivery(6), Received::Ack(1)]
@@ -211,10 +222,10 @@ async fn an_alarm_blocks_a_publish_and_suspends_the_heartbeat_timeout() {
 async fn a_held_publish_blocks_its_connection_like_an_alarm() {
     for variant in variants() {
         let (mut peer, server) = variant.subscribe().await;
-        server.begin_outage(seconds(90));
+        server.begin_outage(seconds(70));
         peer.publish(1, 6).await;
         peer.publish(2, 7).await;
-        sleep(seconds(60)).await;
+        peer.wait_while_blocked().await;
         assert_eq!(server.status().await.session.state, "blocked");
         assert!(!server.has_logged("publish"));
         server.deliver("q", 100, 5);
@@ -235,9 +246,9 @@ async fn a_held_publish_stays_reserved() {
         let memory = budget();
         let (mut peer, server) = variant.connect_with(&memory).await;
         server.begin_outage(seconds(90));
-        peer.publish(1, MIB).await;
+        peer.publish(1, MIB - 8).await;
         sleep(seconds(60)).await;
-        assert!(memory.incoming.used() >= MIB as u64);
+        assert!(memory.incoming.used() >= MIB as u64 - 8);
         assert_eq!(peer.next().await, Received::Ack(1));
         peer.expect_silence().await;
         assert_eq!(memory.incoming.used(), 0);
@@ -315,7 +326,7 @@ async fn an_alarm_blocks_the_commit_of_a_stomp_transaction() {
         peer.send(b"\nCOMMIT\ntransaction:t\nreceipt:1\n\n\0").await;
         peer.expect_silence().await;
         assert!(!server.has_logged("commit"));
-        server.mailbox.post_one(Event::Unblocked);
+        server.clear_alarm();
         assert_eq!(peer.next().await, Received::Ack(1));
         assert!(server.has_logged("commit 1"));
     }
@@ -369,7 +380,7 @@ async fn acknowledgements_wait_for_their_confirms_and_keep_their_order() {
         confirm(1);
         assert_eq!(peer.next().await, Received::Ack(1));
         // AMQP allows any order, and acknowledges several publishes at once.
-        let is_ordered = variant.protocol != Protocol::Amqp;
+        let is_ordered = !matches!(variant.protocol, Protocol::Amqp | Protocol::Amqp10);
         confirm(3);
         if is_ordered {
             peer.expect_silence().await;
@@ -421,6 +432,8 @@ async fn a_consumer_is_listed_and_gets_nothing_after_its_revocation() {
         match variant.protocol {
             Protocol::Mqtt3 => assert_eq!(peer.next().await, Received::Closed),
             Protocol::Mqtt5 => assert_eq!(peer.next().await, Received::Error("0x87".into())),
+            // The cancellation that follows requeues the delivery.
+            Protocol::Amqp10 => peer.expect_silence().await,
             _ => {
                 peer.expect_silence().await;
                 assert!(server.has_logged("settle 1"));
@@ -434,7 +447,7 @@ async fn the_broker_closes_a_connection() {
     for variant in variants() {
         let (mut peer, server) = variant.subscribe().await;
         server.mailbox.post_one(Event::Close(Error::new(320, "shutdown")));
-        peer.expect_error(["320", "connection_forced", "0x98"]).await;
+        peer.expect_error(["320", "connection_forced", "0x98", "forced"]).await;
         if let Some(close_ok) = variant.protocol.close_ok() {
             peer.send(&close_ok).await;
         }
@@ -478,7 +491,7 @@ async fn a_slow_handshake_times_out() {
             peer.send(&[*byte]).await;
             sleep(seconds(1)).await;
         }
-        peer.expect_error([""; 3]).await;
+        peer.expect_error([""; 4]).await;
         assert_eq!(started_at.elapsed().as_secs(), 10);
         let summary = server.task.await.unwrap();
         assert_eq!(
@@ -498,7 +511,7 @@ async fn heartbeats_keep_a_connection_open_until_they_stop() {
             assert_eq!(peer.next_frame().await, Received::Heartbeat);
         }
         let silent_since = Instant::now();
-        peer.expect_error(["", "", "0x8d"]).await;
+        peer.expect_error(["", "", "0x8d", "resource-limit-exceeded"]).await;
         let expected = if variant.protocol.is_mqtt() { 15 } else { 20 };
         assert_eq!(silent_since.elapsed().as_secs(), expected);
         assert!(server.closed_within(2).await.starts_with("missed heartbeats from client"));
@@ -510,7 +523,7 @@ async fn malformed_input_closes_the_connection_before_the_next_frame() {
     for variant in variants() {
         let ((mut peer, server), protocol) = (variant.connect().await, variant.protocol);
         peer.send(&[protocol.malformed_frame(), &protocol.publish(1, 1)].concat()).await;
-        peer.expect_error(["501", "Bad frame", "0x81"]).await;
+        peer.expect_error(["501", "Bad frame", "0x81", "framing-error"]).await;
         assert!(!server.has_logged("publish"));
         assert_ne!(server.closed_within(5).await, "");
     }

@@ -8,6 +8,8 @@
     reason = "tests panic on failure and use small numbers"
 )]
 
+#[path = "../../../amqp10/tests/connection/frames.rs"]
+mod amqp10_frames;
 mod broker;
 mod client;
 mod conformance;

@@ -18,7 +18,7 @@ use crate::protocols::{Protocol, Received};
 /// The key is the example of RFC 6455. The empty line is missing.
 pub(crate) const UPGRADE: &str = "GET /ws HTTP/1.1\r\nConnection: keep-alive, Upgrade\r\n\
     Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
-    Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Protocol: mqtt, v12.stomp\r\n";
+    Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Protocol: mqtt, v12.stomp, amqp\r\n";
 
 /// The first bytes of unfragmented WebSocket frames.
 pub(crate) const TEXT: u8 = 0x81;
@@ -34,7 +34,7 @@ pub(crate) struct Variant {
 
 /// Prints each variant, so that the output of a failed test names it.
 pub(crate) fn variants() -> impl Iterator<Item = Variant> {
-    [Protocol::Amqp, Protocol::Stomp, Protocol::Mqtt3, Protocol::Mqtt5]
+    [Protocol::Amqp, Protocol::Amqp10, Protocol::Stomp, Protocol::Mqtt3, Protocol::Mqtt5]
         .into_iter()
         .flat_map(|protocol| [false, true].map(|is_websocket| Variant { protocol, is_websocket }))
         .filter(|it| !(it.protocol == Protocol::Amqp && it.is_websocket))
@@ -43,8 +43,11 @@ pub(crate) fn variants() -> impl Iterator<Item = Variant> {
 
 impl Variant {
     pub(crate) fn websocket(self) -> Option<WebSocketConfig> {
-        let subprotocol =
-            if self.protocol.is_mqtt() { mqtt::SUBPROTOCOL } else { stomp::SUBPROTOCOL };
+        let subprotocol = match self.protocol {
+            Protocol::Amqp | Protocol::Amqp10 => amqp10::SUBPROTOCOL,
+            Protocol::Stomp => stomp::SUBPROTOCOL,
+            Protocol::Mqtt3 | Protocol::Mqtt5 => mqtt::SUBPROTOCOL,
+        };
         let config = WebSocketConfig { subprotocol, path: "/ws".into(), allow_origins: Vec::new() };
         self.is_websocket.then_some(config)
     }
@@ -118,13 +121,13 @@ pub(crate) struct Peer {
     /// What was read, and the part of that which has no WebSocket framing any more.
     raw: BytesMut,
     input: BytesMut,
-    body: (usize, usize),
+    body: (Vec<u8>, usize),
 }
 
 impl Peer {
     pub(crate) fn new(variant: Variant, stream: impl Stream + 'static) -> Self {
-        let (raw, input) = Default::default();
-        Self { variant, stream: Box::new(stream), raw, input, body: (0, 0) }
+        let (raw, input, body) = Default::default();
+        Self { variant, stream: Box::new(stream), raw, input, body }
     }
 
     /// Performs the WebSocket handshake with these further headers, if the variant has one.
@@ -166,9 +169,9 @@ impl Peer {
         self.send(&self.variant.protocol.publish(number, size)).await;
     }
 
-    /// The first 2000 bytes that a publish puts on the stream.
-    pub(crate) fn start_of_publish(&self, size: usize) -> Vec<u8> {
-        self.wrap(&self.variant.protocol.publish(1, size))[..2000].to_vec()
+    /// The first `length` bytes that a publish puts on the stream.
+    pub(crate) fn start_of_publish(&self, size: usize, length: usize) -> Vec<u8> {
+        self.wrap(&self.variant.protocol.publish(1, size))[..length].to_vec()
     }
 
     /// Returns `None` at the end of the stream.
@@ -228,14 +231,24 @@ impl Peer {
         panic!("the server sends only heartbeats");
     }
 
+    /// Lets a minute pass while a publish waits. Only AMQP 1.0 is read meanwhile, and must show signs of life.
+    pub(crate) async fn wait_while_blocked(&mut self) {
+        for _ in 0..6 {
+            tokio::time::sleep(Duration::from_secs(10)).await;
+            if self.variant.protocol == Protocol::Amqp10 {
+                self.send(Protocol::Amqp10.heartbeat()).await;
+            }
+        }
+    }
+
     pub(crate) async fn expect_silence(&mut self) {
         assert_eq!(timeout(Duration::from_secs(1), self.next()).await.ok(), None);
     }
 
-    /// Skips deliveries up to the error of AMQP, STOMP or MQTT 5. With an empty one, and in MQTT
-    /// 3.1.1, the connection is closed without an error.
-    pub(crate) async fn expect_error(&mut self, [amqp, stomp, mqtt]: [&str; 3]) {
-        let expected = match [amqp, stomp, "", mqtt][self.variant.protocol as usize] {
+    /// Skips deliveries up to the error of AMQP, STOMP, MQTT 5 or AMQP 1.0. With an empty one, and in
+    /// MQTT 3.1.1, the connection is closed without an error.
+    pub(crate) async fn expect_error(&mut self, [amqp, stomp, mqtt, amqp10]: [&str; 4]) {
+        let expected = match [amqp, stomp, "", mqtt, amqp10][self.variant.protocol as usize] {
             "" => Received::Closed,
             error => Received::Error(error.to_owned()),
         };

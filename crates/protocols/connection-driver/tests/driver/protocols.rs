@@ -7,9 +7,15 @@ use amqp::config::SessionConfig;
 use amqp_codec::ack::{self, Settlement};
 use amqp_codec::frame::{self, FrameKind};
 use amqp_codec::method;
+use amqp10_codec::frame::{Frame, Performative, announced_size};
+use amqp10_codec::sections::Sections;
+use amqp10_codec::value::{Descriptor, Value};
 use bytes::{Buf, BytesMut};
 use connection_driver::protocol::Limits;
 use connection_driver::session::Session;
+use serde_amqp::Value::Null;
+
+use crate::amqp10_frames as frames;
 
 /// The maximum message size.
 pub(crate) const MIB: usize = 1 << 20;
@@ -20,9 +26,10 @@ pub(crate) enum Protocol {
     Stomp,
     Mqtt3,
     Mqtt5,
+    Amqp10,
 }
 
-use Protocol::{Amqp, Mqtt3, Mqtt5, Stomp};
+use Protocol::{Amqp, Amqp10, Mqtt3, Mqtt5, Stomp};
 
 /// A frame or packet that a client has received.
 #[derive(Debug, PartialEq, Eq)]
@@ -33,7 +40,8 @@ pub(crate) enum Received {
     Delivery(usize),
     /// The acknowledgement of the publish with this number.
     Ack(u8),
-    /// The reply code of AMQP, the `message` header of STOMP, or the reason code of MQTT 5.
+    /// The reply code of AMQP, the `message` header of STOMP, the reason code of MQTT 5, or the
+    /// condition of AMQP 1.0.
     Error(String),
     Heartbeat,
     Other,
@@ -63,6 +71,10 @@ impl Protocol {
             Amqp => {
                 let config = SessionConfig { limits, ..SessionConfig::default() };
                 amqp::session::Session::boxed(Arc::new(config), 1)
+            }
+            Amqp10 => {
+                let config = amqp10::Config { limits, heartbeat: 10, ..Default::default() };
+                amqp10::Connection::boxed(config, 1)
             }
             Stomp => stomp::Session::boxed(stomp::Config { limits, ..Default::default() }, 1),
             _ => mqtt::Session::boxed(mqtt::Config { limits, ..Default::default() }, 1),
@@ -100,6 +112,7 @@ impl Protocol {
                 ]);
                 [&frame::PROTOCOL_HEADER[..], &methods].concat()
             }
+            Amqp10 => [frames::login(4096, u32::MAX), frames::sender(0, "q")].concat(),
             Stomp => b"STOMP\naccept-version:1.2\nlogin:u\nheart-beat:10000,10000\n\n\0".into(),
             Mqtt3 => self.packet(0x10, b"\0\x04MQTT\x04\x82\0\x0a", b"\0\x01c\0\x01u"),
             Mqtt5 => self.packet(0x10, b"\0\x04MQTT\x05\x82\0\x0a", b"\0\x01c\0\x01u"),
@@ -110,6 +123,7 @@ impl Protocol {
     pub(crate) fn oversized_login(self) -> &'static [u8] {
         match self {
             Amqp => b"AMQP\0\0\x09\x01\x01\0\0\0\x01\x86\xa0\0",
+            Amqp10 => b"AMQP\x03\x01\0\0\0\x01\x86\xa0",
             Stomp => b"CONNECT\ncontent-length:100000\n\n",
             _ => b"\x10\xa0\x8d\x06",
         }
@@ -118,6 +132,7 @@ impl Protocol {
     pub(crate) fn malformed_frame(self) -> &'static [u8] {
         match self {
             Amqp => b"\x08\0\0\0\0\0\0\0",
+            Amqp10 => b"\0\0\0\x04",
             Stomp => b"SEND\nno colon\n\n\0",
             _ => b"\x30\xff\xff\xff\xff\xff",
         }
@@ -130,6 +145,7 @@ impl Protocol {
                 let consume = basic::Consume { queue: "q".into(), ..Default::default() };
                 amqp_methods([AMQPClass::Basic(basic::AMQPMethod::Consume(consume))])
             }
+            Amqp10 => [frames::receiver(1, "q"), frames::credit(1, 0, 10_000, false)].concat(),
             Stomp => b"SUBSCRIBE\nid:s\ndestination:q\nack:client\nreceipt:ready\n\n\0".into(),
             _ => self.packet(0x82, &[0, 1], b"\0\x01q\x01"),
         }
@@ -143,6 +159,14 @@ impl Protocol {
                 let mut out = BytesMut::new();
                 amqp_codec::publish::write(&mut out, 1, "", "q", false, &[0, 0], &body, 4096);
                 out.into()
+            }
+            Amqp10 => {
+                let message = frames::data(&body);
+                let (parts, ids) = (message.chunks(100_000), (0, number.into()));
+                let frames = (1..=parts.len()).rev().zip(parts);
+                frames
+                    .flat_map(|(rest, it)| frames::transfer(ids, [false, rest > 1], Null, it))
+                    .collect()
             }
             Stomp => {
                 let head =
@@ -160,6 +184,7 @@ impl Protocol {
                 ack::write(&mut out, 1, Settlement::Ack { delivery_tag: 1, multiple: false });
                 out.into()
             }
+            Amqp10 => frames::settle(0, 0, frames::accepted()),
             Stomp => b"ACK\nid:1-1\n\n\0".into(),
             _ => vec![0x40, 2, 0, 1],
         }
@@ -168,6 +193,7 @@ impl Protocol {
     pub(crate) fn heartbeat(self) -> &'static [u8] {
         match self {
             Amqp => &frame::HEARTBEAT,
+            Amqp10 => &amqp10_codec::frame::HEARTBEAT,
             Stomp => b"\n",
             _ => &[0xc0, 0],
         }
@@ -179,23 +205,28 @@ impl Protocol {
         (self == Amqp).then(|| amqp_methods([AMQPClass::Connection(close_ok)]))
     }
 
-    /// Removes the first frame from `input`, if it is complete. `body` is the received and the
-    /// total size of the current AMQP message.
-    pub(crate) fn parse(self, input: &mut BytesMut, body: &mut (usize, usize)) -> Option<Received> {
+    /// Removes the first frame from `input`, if it is complete. `body` is the received part and
+    /// the total size of the current AMQP message.
+    pub(crate) fn parse(
+        self,
+        input: &mut BytesMut,
+        body: &mut (Vec<u8>, usize),
+    ) -> Option<Received> {
         match self {
             Amqp => parse_amqp(input, body),
+            Amqp10 => parse_amqp10(input, &mut body.0),
             Stomp => parse_stomp(input),
             _ => parse_mqtt(input, usize::from(self == Mqtt5)),
         }
     }
 }
 
-fn parse_amqp(input: &mut BytesMut, body: &mut (usize, usize)) -> Option<Received> {
+fn parse_amqp(input: &mut BytesMut, body: &mut (Vec<u8>, usize)) -> Option<Received> {
     let frame = frame::decode(input, 0).unwrap()?;
     match frame.kind {
         FrameKind::Heartbeat => return Some(Received::Heartbeat),
-        FrameKind::Header => *body = (0, (&frame.payload[4..]).get_u64() as usize),
-        FrameKind::Body => body.0 += frame.payload.len(),
+        FrameKind::Header => *body = (Vec::new(), (&frame.payload[4..]).get_u64() as usize),
+        FrameKind::Body => body.0.extend_from_slice(&frame.payload),
         FrameKind::Method => {
             return Some(match method::parse(&frame.payload).unwrap() {
                 AMQPClass::Confirm(_) | AMQPClass::Basic(basic::AMQPMethod::ConsumeOk(_)) => {
@@ -214,7 +245,41 @@ fn parse_amqp(input: &mut BytesMut, body: &mut (usize, usize)) -> Option<Receive
             });
         }
     }
-    Some(if body.0 == body.1 { Received::Delivery(body.1) } else { Received::Other })
+    Some(if body.0.len() == body.1 { Received::Delivery(body.1) } else { Received::Other })
+}
+
+fn parse_amqp10(input: &mut BytesMut, message: &mut Vec<u8>) -> Option<Received> {
+    if input.len() >= 8 && input.starts_with(b"AMQP") {
+        input.advance(8);
+        return Some(Received::Other);
+    }
+    let bytes = input.split_to(announced_size(input).filter(|size| *size <= input.len())?);
+    let Frame { mut body, .. } = Frame::parse(&bytes).unwrap();
+    if body.is_empty() {
+        return Some(Received::Heartbeat);
+    }
+    Some(match Performative::take(&mut body).unwrap() {
+        Performative::Transfer(transfer) => {
+            message.extend_from_slice(body);
+            let complete = (!transfer.more).then(|| std::mem::take(message));
+            let size = complete.map(|it| Sections::parse(&it).unwrap().data.unwrap().len());
+            size.map_or(Received::Other, Received::Delivery)
+        }
+        Performative::Disposition(it) => Received::Ack(it.last as u8),
+        // A sender is ready with its first credit, and a receiver when it is attached.
+        Performative::Flow(flow) if flow.delivery_count == Some(0) => Received::Ready,
+        Performative::Flow(_) => Received::Other,
+        Performative::Other(value) => match value.as_described().unwrap() {
+            (Descriptor::Code(0x12), list) if list.fields::<2>()[1].as_unsigned() == Some(1) => {
+                Received::Ready
+            }
+            (Descriptor::Code(0x16..=0x18), list) => {
+                let [condition] = list.items().last().map(Value::described_fields).unwrap();
+                Received::Error(condition.as_str().unwrap().rsplit(':').next().unwrap().to_owned())
+            }
+            _ => Received::Other,
+        },
+    })
 }
 
 fn parse_stomp(input: &mut BytesMut) -> Option<Received> {

@@ -200,7 +200,8 @@ impl Session {
         let Some(consumer) = delivery.consumer.and_then(|id| self.consumer(id)) else {
             return Ok(Some(Outcome::Return));
         };
-        let outgoing = Outgoing::new(&delivery.message);
+        let plain = message::amqp10::unwrap_body(&delivery.message);
+        let outgoing = Outgoing::new(&plain);
         let Some(found) = self.subscriptions.find(&consumer.source, &outgoing, &self.client.id)
         else {
             return Ok(Some(Outcome::Accept));

@@ -356,6 +356,7 @@ impl Session {
 
     pub(super) fn deliver(&mut self, delivery: &Delivery) -> Option<bool> {
         let &Delivery { consumer, queue, seq, redelivered, ref message, .. } = delivery;
+        let message = &*message::amqp10::unwrap_body(message);
         let mut head = self.head("MESSAGE");
         let subscriptions = &mut self.subscriptions;
         let Subscription { consumer: status, options, is_revoked, .. } =

@@ -13,6 +13,7 @@ mod fixture;
 mod groups;
 mod jobs;
 mod limits;
+mod links;
 mod message_age;
 mod model;
 mod parking;

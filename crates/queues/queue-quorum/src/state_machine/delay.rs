@@ -12,6 +12,7 @@ use std::ops::RangeInclusive;
 
 use message::delay::DelayRequest;
 use message::properties::MessageExt as _;
+use metadata::objects::exchange::SCHEDULE_EXCHANGE;
 use model::cursor::Cursor;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
@@ -91,9 +92,12 @@ enum Request {
 }
 
 impl Request {
-    fn new(now: Timestamp, seq: Seq, publish: &PublishedMessage) -> Self {
+    fn new(now: Timestamp, seq: Seq, publish: &PublishedMessage, settings: &DelaySettings) -> Self {
+        // Publishers with different permissions share that exchange.
+        let scope = (&*settings.exchange == SCHEDULE_EXCHANGE).then(|| publish.message.route());
+        let key = |id: &[u8]| MessageKey::new(&[scope.unwrap_or_default(), id].concat());
         let (delay, id) = match publish.message.headers().and_then(DelayRequest::parse) {
-            Some(DelayRequest::Cancel { id }) => return Self::Cancel(MessageKey::new(&id)),
+            Some(DelayRequest::Cancel { id }) => return Self::Cancel(key(&id)),
             Some(DelayRequest::Schedule { delay, id }) => (delay, id),
             None => (Millis(0), None),
         };
@@ -113,7 +117,7 @@ impl Request {
         if publish.restored.is_some_and(|state| state.dead_letter_reason.is_some()) {
             return Self::RestoreDue(message);
         }
-        Self::Schedule(message, id.map(|id| MessageKey::new(&id)))
+        Self::Schedule(message, id.map(|id| key(&id)))
     }
 }
 
@@ -199,7 +203,7 @@ impl DelayStore {
     /// Adds a salvaged publish, regardless of the limits. It does not cancel or replace a message:
     /// it may be a resent duplicate, which would remove a later one.
     pub(crate) fn add_salvaged(&mut self, now: Timestamp, seq: Seq, publish: &PublishedMessage) {
-        match Request::new(now, seq, publish) {
+        match Request::new(now, seq, publish, &self.settings) {
             Request::Schedule(message, key) => _ = self.schedule(message, key),
             Request::RestoreDue(message) => self.due.insert(message),
             Request::Cancel(_) => {}
@@ -303,7 +307,7 @@ impl MessageStore for DelayStore {
     }
 
     fn publish(&mut self, cx: &mut Context<'_>, seq: Seq, publish: PublishedMessage) -> Published {
-        match Request::new(cx.now, seq, &publish) {
+        match Request::new(cx.now, seq, &publish, &self.settings) {
             Request::Schedule(message, key) => {
                 if publish.restored.is_none() && !self.fits(message, key) {
                     return Published::Refused;

@@ -42,19 +42,12 @@ enum Phase {
     Cancelled,
 }
 
-/// When the link credit of a consumer is returned.
-#[derive(Debug, Clone, Copy)]
-enum Reclaim {
-    Now,
-    /// Once the consumer has reached the end of the stream.
-    Drain {
-        not_before: Timestamp,
-    },
-}
-
 #[derive(Debug)]
 struct Consumer {
-    reclaim: Option<Reclaim>,
+    /// The link credit that the session has reclaimed, and has not been told of yet.
+    reclaimed: u32,
+    /// From when a drain may end for lack of messages.
+    drain_at: Option<Timestamp>,
     phase: Phase,
     connection: ConnectionId,
     cursor: Cursor,
@@ -82,16 +75,12 @@ impl Consumer {
 
     /// Takes the grants that go back to the session. The stream is known to have reached `end`.
     fn take_unused_grant(&mut self, now: Timestamp, end: u64) -> u32 {
-        let is_due = |reclaim: &mut Reclaim| match *reclaim {
-            Reclaim::Now => true,
-            Reclaim::Drain { not_before } => self.cursor.is_drained(end, now >= not_before),
-        };
-        let is_reclaimed = self.reclaim.take_if(is_due).is_some();
-        if is_reclaimed {
-            self.cursor.take_link_credit()
-        } else {
-            self.cursor.take_unused_grant(end)
+        // A standby has no position yet.
+        let end_of_drain = if self.phase == Phase::Subscribing { 0 } else { end };
+        if self.drain_at.take_if(|at| self.cursor.is_drained(end_of_drain, now >= *at)).is_some() {
+            self.reclaimed += self.cursor.take_link_credit();
         }
+        std::mem::take(&mut self.reclaimed) + self.cursor.take_unused_grant(end)
     }
 
     fn on_missed(&mut self, cx: &ShardContext, spec: &QueueSpec, count: u64) {
@@ -149,9 +138,9 @@ impl Consumers {
             QueueCommand::Limit { consumer } => self.cursor(*consumer)?.require_grants(),
             QueueCommand::Grant { consumer, count } => self.cursor(*consumer)?.on_grant(*count),
             QueueCommand::Reclaim { consumer, drain } => {
-                let reclaim = Reclaim::Drain { not_before: cx.now + DRAIN_DELAY };
-                self.by_id.get_mut(consumer)?.reclaim =
-                    Some(if *drain { reclaim } else { Reclaim::Now });
+                let consumer = self.by_id.get_mut(consumer)?;
+                consumer.drain_at = drain.then(|| cx.now + DRAIN_DELAY);
+                consumer.reclaimed += if *drain { 0 } else { consumer.cursor.take_link_credit() };
             }
             QueueCommand::Credit { consumer, last } => self.cursor(*consumer)?.on_credit(last.0),
             QueueCommand::Cancel { consumer } => {
@@ -187,7 +176,8 @@ impl Consumers {
             ..Subscription::new(request.consumer)
         };
         let consumer = Consumer {
-            reclaim: None,
+            reclaimed: 0,
+            drain_at: None,
             phase: Phase::Subscribing,
             connection: request.connection,
             cursor: Cursor::new(options.filter, &subscription),
@@ -382,9 +372,7 @@ impl Consumers {
                 let event = |channel| Event::GrantUnused { channel, consumer: id, count };
                 client.notify_consumer(&mut cx.outboxes, id, event);
             }
-            if let Some(Reclaim::Drain { not_before: at }) = consumer.reclaim
-                && at > cx.now
-            {
+            if let Some(at) = consumer.drain_at.filter(|at| *at > cx.now) {
                 self.drain_at = Some(self.drain_at.map_or(at, |other| other.min(at)));
             }
             let is_finished =

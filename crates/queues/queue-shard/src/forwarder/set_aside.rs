@@ -2,6 +2,7 @@
 //! host.
 
 use message::set_aside::Label;
+use metadata::objects::exchange::SCHEDULE_EXCHANGE;
 use model::message::Message;
 use model::set_aside::{EXCLUSIVE_OWNER, Reason};
 use model::settings::{DeadLetterFallback, Safeguards};
@@ -102,9 +103,14 @@ impl RoutedLetter {
                 dead_letter::build_dead_letter(message, message.exchange(), death)
             }
         };
-        let source = match &spec.settings {
-            TypeSettings::Delay(delay) => &delay.exchange,
-            _ => &spec.name,
+        // The source decides who may read the letter, so a scheduled one names its own address.
+        let (reason, source) = match (&spec.settings, message.exchange()) {
+            (TypeSettings::Delay(it), _) if &*it.exchange != SCHEDULE_EXCHANGE => {
+                (reason, &*it.exchange)
+            }
+            (TypeSettings::Delay(_), "") => (Reason::NoQueue, message.routing_key()),
+            (TypeSettings::Delay(_), exchange) => (reason, exchange),
+            _ => (reason, &*spec.name),
         };
         let state = cx.router.state();
         let session = model::mqtt::parse_session_queue(&spec.name);

@@ -142,7 +142,9 @@ fn validate_members(
     } else {
         None
     };
-    for _ in 0..count {
+    // Elements without data cost the client nothing, so only one is visited.
+    let visited = if matches!(shared, Some((0x40..=0x45, _))) { count.min(1) } else { count };
+    for _ in 0..visited {
         let (code, descriptors) = shared.map_or_else(|| take_constructor(&mut data), Ok)?;
         let depth = depth.checked_sub(1 + descriptors).ok_or(DecodeError::TooDeep)?;
         validate(code, take_data(&mut data, code)?, depth, elements)?;

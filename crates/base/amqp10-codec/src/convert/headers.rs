@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use message::amqp10::SAVED_PREFIX;
 use message::table::{self, Value as Field};
 use model::message::Message;
 use smallvec::SmallVec;
 
-use super::{SAVED_PREFIX, deaths, field};
+use super::{deaths, field};
 use crate::sections::{Section, section};
 use crate::value::{Value, code};
 use crate::write;

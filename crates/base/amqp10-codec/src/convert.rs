@@ -10,6 +10,7 @@ pub mod field;
 mod headers;
 mod properties;
 
+use message::amqp10::ENCODED_BODY;
 use message::delay::DELAY_HEADER;
 use message::properties::{MessageExt as _, Properties};
 use message::table;
@@ -18,16 +19,12 @@ use model::message::Message;
 use self::headers::Headers;
 use self::properties::StoredFields;
 use crate::sections::{Section, Sections, section};
-use crate::value::{Value, code};
+use crate::value::code;
 use crate::write;
 
-/// How the names start of the headers with the original sections.
-pub const SAVED_PREFIX: &str = "x-amqp-1.0-";
 const SAVED_ANNOTATIONS: &str = "x-amqp-1.0-message-annotations";
 const SAVED_PROPERTIES: &str = "x-amqp-1.0-properties";
 const SAVED_APPLICATION: &str = "x-amqp-1.0-app-properties";
-/// The `type` of a stored message whose body consists of encoded sections.
-const ENCODED_BODY: &[u8] = b"amqp-1.0";
 
 /// Buffers that are reused for the messages of a connection.
 #[derive(Debug, Default)]
@@ -100,7 +97,8 @@ impl Converter {
         out: &mut Vec<u8>,
     ) -> bool {
         let mut stored = message.properties();
-        let is_encoded = encoded_body(&stored, message.body()).is_some();
+        let is_encoded =
+            stored.kind == Some(ENCODED_BODY) && has_only_body_sections(message.body());
         stored.kind.take_if(|_| is_encoded);
         let mut headers = Headers::new(stored.headers.unwrap_or_default());
         let mut saved = |name, kind| {
@@ -133,16 +131,9 @@ impl Converter {
     }
 }
 
-/// The sections of a stored body. Any publisher can set the type, so the body may be anything else, or
-/// try to add properties.
-fn encoded_body<'a>(stored: &Properties<'_>, body: &'a [u8]) -> Option<Sections<'a>> {
-    let sections = (stored.kind == Some(ENCODED_BODY)).then(|| Sections::parse(body).ok())?;
-    sections.filter(|sections| sections.tail.len() == body.len())
-}
-
-/// The content of a message whose body is an `amqp-value` with a string or a binary.
-pub fn simple_body(message: &Message) -> Option<&[u8]> {
-    encoded_body(&message.properties(), message.body())?.value.and_then(Value::as_bytes)
+/// Any publisher can set the type, so the body may be anything else, or try to add properties.
+fn has_only_body_sections(body: &[u8]) -> bool {
+    Sections::parse(body).is_ok_and(|sections| sections.tail.len() == body.len())
 }
 
 #[inline]

@@ -120,19 +120,20 @@ impl<'a> Sections<'a> {
         let [_, _, _, subject] = self.properties.value.fields();
         subject.as_str()
     }
+}
 
-    /// The milliseconds after `now` for which JMS, Artemis or Service Bus would hold the message back.
-    #[inline]
-    pub fn delay(&self, now: u64) -> Option<u64> {
-        let (mut at, mut delay) = (None, None);
-        for (key, value) in self.annotations.value.entries() {
-            match key.data() {
-                b"x-opt-delivery-time" | b"x-opt-scheduled-enqueue-time" => at = value.as_integer(),
-                b"x-opt-delivery-delay" => delay = value.as_integer(),
-                _ => {}
-            }
+/// The milliseconds after `now` for which these `annotations` would make JMS, Artemis or Service Bus hold
+/// a message back.
+#[inline]
+pub fn requested_delay(annotations: Value<'_>, now: u64) -> Option<u64> {
+    let (mut at, mut delay) = (None, None);
+    for (key, value) in annotations.entries() {
+        match key.data() {
+            b"x-opt-delivery-time" | b"x-opt-scheduled-enqueue-time" => at = value.as_integer(),
+            b"x-opt-delivery-delay" => delay = value.as_integer(),
+            _ => {}
         }
-        let until_due = at.map(|at| at.saturating_sub_unsigned(now));
-        until_due.or(delay)?.try_into().ok().filter(|delay| *delay > 0)
     }
+    let until_due = at.map(|at| at.saturating_sub_unsigned(now));
+    until_due.or(delay).map(|delay| delay.try_into().unwrap_or(0))
 }
