@@ -9,11 +9,12 @@ import subprocess
 import sys
 from pathlib import Path
 from queue import Queue
+from uuid import uuid4
 
 import pika
 import stomp
 from paho.mqtt import client as paho
-from proton import Message
+from proton import Message, ubyte
 from proton.utils import BlockingConnection
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -84,6 +85,21 @@ def pika_answers_a_request_on_a_dynamic_queue(proton):
     assert (bytes(reply.body), reply.correlation_id) == (b"ping pong", "7"), reply
 
 
+def a_dead_letter_keeps_its_sections(proton):
+    channel = pika.BlockingConnection(pika.URLParameters(URL)).channel()
+    arguments = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
+    channel.queue_declare("jobs", durable=True, arguments=arguments)
+    sent = Message({"k": [1.5]}, id=uuid4(), subject="s", properties={"n": ubyte(1)})
+    proton.create_sender("jobs").send(sent)
+    jobs, dead = proton.create_receiver("jobs"), proton.create_receiver("/queue/dead")
+    jobs.receive(TIMEOUT)
+    jobs.reject()
+    letter = dead.receive(TIMEOUT)
+    for field in ["body", "id", "subject", "properties"]:
+        assert repr(getattr(letter, field)) == repr(getattr(sent, field)), letter
+    assert letter.annotations["x-opt-deaths"].elements[0]["queue"] == "jobs"
+
+
 def drains_end(proton):
     channel = pika.BlockingConnection(pika.URLParameters(URL)).channel()
     for kind in ["classic", "quorum", "stream"]:
@@ -99,6 +115,7 @@ examples_print_what_the_guide_shows()
 connection = BlockingConnection(URL, timeout=TIMEOUT, allowed_mechs="PLAIN")
 text_reaches_mqtt_and_stomp(connection)
 pika_answers_a_request_on_a_dynamic_queue(connection)
+a_dead_letter_keeps_its_sections(connection)
 drains_end(connection)
 connection.create_sender("/queue/kept").send(Message("é", properties={"n": 1}))
 connection.close()

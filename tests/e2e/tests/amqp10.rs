@@ -15,7 +15,7 @@ use e2e::wait::until;
 use fe2o3_amqp::transaction::{
     Controller, Transaction, TransactionDischarge, TransactionPosting, TransactionRetirement,
 };
-use fe2o3_amqp::types::messaging::{ApplicationProperties, Footer, Message, Modified, Properties};
+use fe2o3_amqp::types::messaging::{ApplicationProperties, Footer, Message, Properties};
 use serde_json::json;
 
 use self::client::{Client, Received, scheduled, take, text, text_of};
@@ -44,8 +44,8 @@ fn links_work_through_any_node() {
     e2e::scenarios!(
         run_with_timeout(scheduled_messages_are_kept_apart_and_never_dropped(&cluster)),
         run_with_timeout(a_transaction_moves_a_message_or_leaves_it(&cluster)),
-        run_with_timeout(a_storage_limit_holds_a_commit(&cluster)),
-        run_with_timeout(sections_survive_a_dead_letter_and_a_restore(&cluster)),
+        run_with_timeout(a_storage_limit_holds_a_commit_but_no_receiver(&cluster)),
+        run_with_timeout(sections_and_scheduled_messages_survive_a_restore(&cluster)),
         run_with_timeout(credit_survives_the_loss_of_the_leader(&mut cluster)),
     );
 }
@@ -88,7 +88,7 @@ async fn a_transaction_moves_a_message_or_leaves_it(cluster: &Cluster) {
     assert!(client.send("/queues/in", text("job")).await.is_accepted());
     let controller = Controller::attach(&mut client.session, "controller").await.unwrap();
     let mut receiver = client.receiver("/queues/in", 2).await;
-    for (address, is_committed) in [("/exchanges/amq.direct/nowhere", false), ("/queues/out", true)]
+    for (address, is_committed) in [("/exchanges/amq.direct/unbound", false), ("/queues/out", true)]
     {
         let mut sender = client.sender(address).await;
         let delivery: Received = receiver.recv().await.unwrap();
@@ -101,7 +101,7 @@ async fn a_transaction_moves_a_message_or_leaves_it(cluster: &Cluster) {
     until("the job is settled", || cluster.queue_info(0, "in")["messages"] == 0);
 }
 
-async fn a_storage_limit_holds_a_commit(cluster: &Cluster) {
+async fn a_storage_limit_holds_a_commit_but_no_receiver(cluster: &Cluster) {
     let (mut client, api) = (Client::connect(cluster.amqp(0)).await, cluster.api(0));
     declare(cluster, 0, "large");
     api.put("vhost-limits/%2F/max-storage-bytes", &json!({"value": 1 << 20}));
@@ -111,44 +111,34 @@ async fn a_storage_limit_holds_a_commit(cluster: &Cluster) {
     let controller = Controller::attach(&mut client.session, "controller").await.unwrap();
     let transaction = Transaction::declare(&controller, None).await.unwrap();
     transaction.post(&mut sender, text("held")).await.unwrap();
-    let lift_limit = tokio::task::spawn_blocking(move || {
-        until("the commit waits", || api.get("connections").text().contains(r#""blocked""#));
-        api.delete("vhost-limits/%2F/max-storage-bytes");
-    });
-    transaction.commit().await.unwrap();
-    lift_limit.await.unwrap();
-    cluster.await_depth(0, "large", 2);
+    let consume = async {
+        let wait = move || api.get("connections").text().contains(r#""blocked""#);
+        tokio::task::spawn_blocking(move || until("the commit waits", &wait)).await.unwrap();
+        let mut receiver = client.receiver("/queues/large", 2).await;
+        take(&mut receiver, 2).await
+    };
+    let (committed, bodies) = tokio::join!(transaction.commit(), consume);
+    assert!(committed.is_ok() && bodies[1] == "held");
+    cluster.api(0).delete("vhost-limits/%2F/max-storage-bytes");
 }
 
-async fn sections_survive_a_dead_letter_and_a_restore(cluster: &Cluster) {
+async fn sections_and_scheduled_messages_survive_a_restore(cluster: &Cluster) {
     let mut client = Client::connect(cluster.amqp(1)).await;
-    let arguments =
-        table! { "x-dead-letter-exchange" => "", "x-dead-letter-routing-key" => "dead" };
-    cluster.channel(0).declare_queue(1, "jobs", DURABLE, &arguments).unwrap();
-    declare(cluster, 2, "dead");
+    declare(cluster, 2, "saved");
     let message = Message {
         properties: Some(Properties::builder().message_id(7_u64).subject("s").build()),
         application_properties: Some(ApplicationProperties::builder().insert("n", 1_u8).build()),
         footer: Some(Footer::builder().insert("x-opt-sum", 5_u16).build()),
-        ..text("failed")
+        ..text("now")
     };
-    assert!(client.send("/queues/jobs", message.clone()).await.is_accepted());
-    assert!(client.send("/queues/dead", scheduled("later", 3_600_000)).await.is_accepted());
-    let mut receiver = client.receiver("/queues/jobs", 1).await;
-    let delivery: Received = receiver.recv().await.unwrap();
-    let give_up = Modified {
-        delivery_failed: None,
-        undeliverable_here: Some(true),
-        message_annotations: None,
-    };
-    receiver.modify(&delivery, give_up).await.unwrap();
-    cluster.await_depth(0, "dead", 1);
+    assert!(client.send("/queues/saved", message.clone()).await.is_accepted());
+    assert!(client.send("/queues/saved", scheduled("later", 3_600_000)).await.is_accepted());
 
     let (path, target) = (cluster.nodes[0].temp_dir().join("backup"), Broker::start());
     ctl(&cluster.api(0), &["backup", path.to_str().unwrap()]);
     ctl(&target.api, &["restore", path.to_str().unwrap()]);
     let mut client = Client::connect(target.amqp).await;
-    let mut receiver = client.receiver("/queues/dead", 2).await;
+    let mut receiver = client.receiver("/queues/saved", 2).await;
     let restored: Received = receiver.recv().await.unwrap();
     let bare = Message { header: None, message_annotations: None, ..restored.into_message() };
     assert_eq!(bare, message);

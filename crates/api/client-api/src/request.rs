@@ -431,6 +431,8 @@ pub enum Reply {
         queue: QueueId,
         source: LinkSource,
     },
+    /// The driver gives back the publishes of a commit that must wait, if the session parks publishes.
+    Held(Vec<Publish>),
     Queue(Box<QueueDetails>),
     /// The arguments of each binding.
     Bindings(Vec<FieldTable>),
@@ -543,6 +545,8 @@ pub enum Event {
     CreditRequest(CreditRequest),
     /// The queue returned granted slots that it could not use.
     GrantUnused { channel: ChannelId, consumer: ConsumerId, count: u32 },
+    /// Whether a consumer with [`Flow::Link`] is its queue's single active consumer. May be repeated.
+    Activity { channel: ChannelId, consumer: ConsumerId, is_active: bool },
     /// The connection may publish nothing, so its next publish is not read.
     Blocked(FlowReason),
     /// The reason for [`Event::Blocked`] has ended.

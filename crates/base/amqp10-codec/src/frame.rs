@@ -15,6 +15,7 @@ pub const HEARTBEAT: [u8; HEADER_BYTES] = [0, 0, 0, 8, 2, 0, 0, 0];
 /// The encoded delivery state `accepted`.
 pub const ACCEPTED: &[u8] = b"\x00\x53\x24\x45";
 
+const ACTIVE: &str = "rabbitmq:active";
 const FLOW: u8 = 0x13;
 const TRANSFER: u8 = 0x14;
 const DISPOSITION: u8 = 0x15;
@@ -91,6 +92,8 @@ pub struct Flow {
     pub link_credit: Option<u32>,
     pub drain: bool,
     pub echo: bool,
+    /// The property `rabbitmq:active`.
+    pub is_active: Option<bool>,
 }
 
 /// The delivery tag that is written is the delivery ID.
@@ -160,6 +163,7 @@ impl<'a> Performative<'a> {
                     _,
                     drain,
                     echo,
+                    properties,
                 ] = list.fields();
                 Self::Flow(Flow {
                     next_incoming_id: optional(incoming_id)?,
@@ -171,6 +175,7 @@ impl<'a> Performative<'a> {
                     link_credit: optional(credit)?,
                     drain: flag(drain)?,
                     echo: flag(echo)?,
+                    is_active: properties.get(ACTIVE).as_bool(),
                 })
             }
             Some(TRANSFER) => {
@@ -214,7 +219,13 @@ impl Flow {
             }
             write::boolean(out, self.drain);
             write::boolean(out, self.echo);
-            10
+            let Some(is_active) = self.is_active else { return 10 };
+            write::compound(out, code::MAP, |out| {
+                write::symbol(out, ACTIVE);
+                write::boolean(out, is_active);
+                2
+            });
+            11
         });
     }
 }

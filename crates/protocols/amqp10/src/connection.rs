@@ -161,12 +161,9 @@ impl Connection {
                     (false, _) => {}
                 }
             }
-            (Pending::Commit(link, commit), _) if self.sessions.contains_key(&link.channel) => {
-                self.with_session(link.channel, |session, cx| {
-                    session.on_commit_reply(cx, link.handle, *commit, reply)
-                });
+            (Pending::Commit(channel), _) => {
+                self.with_session(channel, |session, cx| session.on_commit_reply(cx, reply));
             }
-            (Pending::Commit(link, commit), _) => commit.abandon(&mut self.cx, link.channel),
         }
     }
 }
@@ -259,6 +256,7 @@ impl Protocol for Connection {
             | Event::Nacked { channel, .. }
             | Event::Returned { channel, .. } => (channel, None),
             Event::GrantUnused { channel, consumer, .. }
+            | Event::Activity { channel, consumer, .. }
             | Event::ConsumerRevoked { channel, consumer }
             | Event::ConsumerCancelled { channel, consumer, .. }
             | Event::ConsumerTimedOut { channel, consumer, .. } => (channel, Some(consumer)),
@@ -297,6 +295,9 @@ impl Protocol for Connection {
     fn unpark(&mut self) {
         self.cx.unparked.append(&mut self.cx.parked);
         self.awaits_parked = false;
+        for channel in std::mem::take(&mut self.cx.parked_commits) {
+            self.with_session(channel, Session::start_commit);
+        }
     }
 
     fn reads_while_blocked(&self) -> bool {

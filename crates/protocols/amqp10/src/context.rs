@@ -11,7 +11,6 @@ use serde::Serialize;
 use crate::failure::Failure;
 use crate::management;
 use crate::session::attach::Attaching;
-use crate::session::transaction::Commit;
 
 /// A link by the numbers that the client has given to it and to its session.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,7 +32,7 @@ pub(crate) enum Pending {
     /// The cancellation of a link's consumer, and the flag `closed` of the client's `detach`.
     Detach(LinkId, bool),
     Manage(LinkId, management::Call),
-    Commit(LinkId, Box<Commit>),
+    Commit(u16),
 }
 
 /// Where a publish comes from.
@@ -65,6 +64,8 @@ pub(crate) struct Context {
     /// The links whose parked publishes wait for the broker, and those that may offer them again.
     pub(crate) parked: BTreeSet<LinkId>,
     pub(crate) unparked: BTreeSet<LinkId>,
+    /// The sessions whose next commit waits for the broker.
+    pub(crate) parked_commits: BTreeSet<u16>,
     /// The size of the deliveries that wait for credit or for a session's window.
     pub(crate) withheld_bytes: u64,
     /// The links whose credit has changed in this batch of input.
@@ -92,6 +93,7 @@ impl Context {
             parked_bytes: 0,
             parked: BTreeSet::new(),
             unparked: BTreeSet::new(),
+            parked_commits: BTreeSet::new(),
             withheld_bytes: 0,
             credited: BTreeSet::new(),
             link_count: 0,

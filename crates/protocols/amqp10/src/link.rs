@@ -146,6 +146,8 @@ pub(crate) struct Receiver {
     /// Deliveries that wait for credit or for the session's window. One without a consumer is a response,
     /// whose body has all its sections.
     pub(crate) backlog: VecDeque<Delivery>,
+    /// Whether it is the single active consumer, if its queue has one.
+    pub(crate) is_active: Option<bool>,
     /// Its consumer is about to end, so nothing more is sent.
     pub(crate) is_closing: bool,
 }

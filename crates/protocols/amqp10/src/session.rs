@@ -6,7 +6,7 @@ mod publish;
 mod settle;
 pub(crate) mod transaction;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use amqp10_codec::frame::{Flow, Layer};
 use client_api::request::{ChannelId, Outcome, Publish, Request, Unsettled};
@@ -17,7 +17,7 @@ use model::discards::DiscardReason;
 use model::id::ConsumerId;
 
 use self::deliver::{Outgoing, unsettled_of};
-use self::transaction::Transaction;
+use self::transaction::{Commit, Transaction};
 use crate::context::{Context, LinkId, Pending};
 use crate::failure::Failure;
 use crate::link::{Link, Receiver, Sender};
@@ -57,6 +57,8 @@ pub(crate) struct Session {
     /// The link whose backlog is next, so that all get their turn.
     next_waiting: u32,
     transactions: BTreeMap<u64, Transaction>,
+    /// The first is with the broker, or parked.
+    commits: VecDeque<Commit>,
     counts: ChannelCounts,
 }
 
@@ -119,6 +121,10 @@ impl Session {
             Some(Link::Receiver(receiver)) => Some(receiver.credit.state()),
             Some(Link::Detached) | None => None,
         };
+        let activity = handle.and_then(|handle| match self.links.get(&handle)? {
+            Link::Receiver(receiver) => receiver.is_active,
+            _ => None,
+        });
         let flow = Flow {
             next_incoming_id: Some(self.next_incoming_id),
             incoming_window: WINDOW,
@@ -129,6 +135,7 @@ impl Session {
             link_credit: state.map(|it| it.1),
             drain: state.is_some_and(|it| it.2),
             echo: false,
+            is_active: activity,
         };
         cx.send_with(Layer::Amqp, self.channel, |out| flow.write(out));
     }
@@ -214,7 +221,11 @@ impl Session {
                 cx.call(Request::Cancel { channel: self.id(), consumer, queue }, Pending::Nothing);
             }
             self.unsettled.retain(|_, held| held.handle != handle);
-            self.transactions.values_mut().for_each(|it| it.on_consumer_lost(consumer));
+            let commits = self.commits.iter_mut().map(|commit| &mut commit.0);
+            self.transactions
+                .values_mut()
+                .chain(commits)
+                .for_each(|it| it.on_consumer_lost(consumer));
         }
         self.release_link(cx, handle, Link::Receiver(receiver));
     }
@@ -274,7 +285,9 @@ impl Session {
     /// Ends the session for the broker. Its queues end with the connection if that `is_closing`.
     pub(crate) fn release(mut self, cx: &mut Context, is_closing: bool) {
         let mut unsettled: Vec<_> = self.unsettled.values().map(|held| held.message).collect();
-        for transaction in std::mem::take(&mut self.transactions).into_values() {
+        cx.parked_commits.remove(&self.channel);
+        let commits = std::mem::take(&mut self.commits).into_iter().map(|commit| commit.0);
+        for transaction in std::mem::take(&mut self.transactions).into_values().chain(commits) {
             unsettled.extend(transaction.abandon(cx));
         }
         let consumers = self.consumers().map(|it| (it.id, it.queue)).collect();

@@ -300,14 +300,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
             match request {
                 Request::Publish(publish) => {
                     let channel = publish.channel;
-                    // In an alarm, any other session has stopped reading before the publish.
-                    let must_park =
-                        self.session.core().alarm.is_some() && self.session.parks_publishes();
-                    if must_park || !self.broker.can_publish_at_once(&publish) {
+                    if self.may_be_held(&publish) {
                         self.publish_or_hold(publish, now).await;
                     } else if let Err(error) = self.broker.publish(publish) {
                         self.session.on_publish_refused(channel, error);
                     }
+                }
+                Request::Commit { publishes, .. } if self.parks_commit(&publishes).await => {
+                    self.session.on_reply(Reply::Held(publishes));
                 }
                 request if request.expects_reply() => {
                     // An alarm of the virtual host must stop the publishes that have already been read.
@@ -363,20 +363,47 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         Ok(())
     }
 
+    #[inline]
+    fn may_be_held(&mut self, publish: &Publish) -> bool {
+        // In an alarm, any other session has stopped reading before the publish.
+        (self.session.core().alarm.is_some() && self.session.parks_publishes())
+            || !self.broker.can_publish_at_once(publish)
+    }
+
+    /// Returns whether `publish` must wait. If so, the connection is blocked until that may have changed.
+    async fn hold(&mut self, publish: &Publish) -> bool {
+        let Some(Hold { cause, release }) = self.broker.hold(publish).await else {
+            if self.release.is_none() {
+                self.session.set_blocked(None);
+            }
+            return false;
+        };
+        self.session.set_blocked(Some(cause));
+        self.release.get_or_insert(release);
+        true
+    }
+
+    /// A commit would otherwise wait in the broker, and stop the receivers of its connection.
+    async fn parks_commit(&mut self, publishes: &[Publish]) -> bool {
+        if !self.session.parks_publishes() {
+            return false;
+        }
+        for publish in publishes {
+            if self.may_be_held(publish) && self.hold(publish).await {
+                return true;
+            }
+        }
+        false
+    }
+
     /// Performs a publish that may have to wait, or blocks the connection until the broker accepts it.
     async fn publish_or_hold(&mut self, publish: Publish, batch_started_at: u64) {
-        let hold = self.broker.hold(&publish).await;
-        if let Some(Hold { cause, release }) = hold {
-            self.session.set_blocked(Some(cause));
-            self.release.get_or_insert(release);
+        if self.hold(&publish).await {
             if self.session.parks_publishes() {
                 return self.session.park(publish);
             }
             self.held = Some(Box::new(publish));
             return;
-        }
-        if self.release.is_none() {
-            self.session.set_blocked(None);
         }
         let channel = publish.channel;
         if let Err(error) = self.broker.authorize_and_publish(publish).await {

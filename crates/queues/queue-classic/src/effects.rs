@@ -69,6 +69,10 @@ impl ClassicQueue {
                     let event = |channel| Event::CreditRequest(request(channel));
                     self.notify_consumer(cx, consumer, event);
                 }
+                Effect::Activity { consumer, is_active } => {
+                    let event = |channel| Event::Activity { channel, consumer, is_active };
+                    self.notify_consumer(cx, consumer, event);
+                }
                 Effect::GrantUnused { consumer, count } => {
                     let event = |channel| Event::GrantUnused { channel, consumer, count };
                     self.notify_consumer(cx, consumer, event);

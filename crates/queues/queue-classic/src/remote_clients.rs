@@ -127,6 +127,9 @@ impl RemoteEventSink for RemoteSink {
             Event::CreditRequest(CreditRequest { consumer, last, bytes, .. }) => {
                 Some(QueueEvent::CreditRequest { consumer, last, bytes })
             }
+            Event::Activity { consumer, is_active, .. } => {
+                Some(QueueEvent::Activity { consumer, is_active })
+            }
             Event::GrantUnused { consumer, count, .. } => {
                 Some(QueueEvent::GrantUnused { consumer, count })
             }

@@ -55,6 +55,8 @@ pub enum Effect {
     Recall { consumer: ConsumerId },
     /// Returns granted slots that could not be used.
     GrantUnused { consumer: ConsumerId, count: u32 },
+    /// Whether a consumer with link credit is the single active consumer. May be repeated.
+    Activity { consumer: ConsumerId, is_active: bool },
     /// The consumer was cancelled because the queue was deleted.
     ConsumerCancelled { consumer: ConsumerId },
     /// The consumer timeout elapsed: cancel the consumer or close its channel.

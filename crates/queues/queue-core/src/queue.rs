@@ -249,6 +249,7 @@ impl Queue {
         if is_limited {
             self.advance_limits(now);
         }
+        let active = self.consumers.active();
         let reply = self.execute(now, command, effects);
         // Almost any command can lift a limit. `place_limited` also relies on this call.
         if is_limited && !self.dispatch_deferred {
@@ -256,6 +257,11 @@ impl Queue {
         }
         if self.ahead.is_some() && !self.dispatch_deferred {
             self.run_ahead(now, effects);
+        }
+        if self.consumers.active() != active {
+            for id in active.into_iter().chain(self.consumers.active()) {
+                self.report_activity(id, effects);
+            }
         }
         self.end_drains(effects);
         reply
@@ -847,6 +853,9 @@ impl Queue {
             }
             return;
         };
+        if self.consumers.at(slot).link_credit == Some(0) {
+            self.report_activity(id, effects);
+        }
         self.consumers.grant(slot, count);
         self.dispatch(now, effects);
         let unused = self.consumers.take_grant(slot);

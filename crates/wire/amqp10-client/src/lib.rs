@@ -134,6 +134,7 @@ impl Client {
             link_credit: Some(credit),
             drain,
             echo,
+            is_active: None,
         };
         self.write(Layer::Amqp, &[], |out| flow.write(out));
     }

@@ -31,16 +31,17 @@ proptest! {
         [incoming_window, next_outgoing_id, outgoing_window] in [number(), number(), number()],
         optional in proptest::array::uniform4(option::of(number())),
         [drain, echo] in any::<[bool; 2]>(),
+        is_active in any::<Option<bool>>(),
     ) {
         let [next_incoming_id, handle, delivery_count, link_credit] = optional;
         let ours = Flow {
             next_incoming_id, incoming_window, next_outgoing_id, outgoing_window, handle,
-            delivery_count, link_credit, drain, echo,
+            delivery_count, link_credit, drain, echo, is_active,
         };
         let theirs = library::Performative::Flow(library::Flow {
             next_incoming_id, incoming_window, next_outgoing_id, outgoing_window,
             handle: handle.map(Handle), delivery_count, link_credit, available: None, drain, echo,
-            properties: None,
+            properties: is_active.map(|it| [("rabbitmq:active".into(), it.into())].into_iter().collect()),
         });
         assert_reads(&theirs, Performative::Flow(ours));
         prop_assert_eq!(written(|out| ours.write(out)), theirs);

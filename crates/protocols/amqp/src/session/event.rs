@@ -64,7 +64,11 @@ impl Session {
                 state.limiter.on_unused(count);
                 self.issue_grants(channel);
             }
-            Event::Deliver(_) | Event::CreditRequest(_) | Event::Blocked(_) | Event::Unblocked => {}
+            Event::Deliver(_)
+            | Event::Activity { .. }
+            | Event::CreditRequest(_)
+            | Event::Blocked(_)
+            | Event::Unblocked => {}
             Event::CloseChannel { channel, error } => self.close_channel(channel, &error, (0, 0)),
             Event::Close(error) => self.close(&error),
         }

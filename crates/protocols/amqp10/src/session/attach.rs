@@ -327,6 +327,7 @@ impl Session {
                     .unwrap_or(u64::MAX),
                 default_verdict: default_verdict.clone(),
                 backlog: VecDeque::new(),
+                is_active: None,
                 is_closing: false,
             }))
         };

@@ -242,6 +242,10 @@ impl Session {
                 receiver.credit.on_finished(count);
                 return self.follow_credit(cx, handle);
             }
+            Event::Activity { is_active, .. } if receiver.is_active != Some(is_active) => {
+                receiver.is_active = Some(is_active);
+                return self.send_flow(cx, Some(handle));
+            }
             Event::ConsumerRevoked { .. } => return receiver.is_closing = true,
             Event::ConsumerTimedOut { ref error, .. } => Failure::from(error),
             Event::ConsumerCancelled { reason: CancelReason::QueueDeleted, .. } => {

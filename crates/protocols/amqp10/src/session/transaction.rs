@@ -5,7 +5,7 @@
 
 use amqp10_codec::sections::Sections;
 use amqp10_codec::value::Value;
-use client_api::request::{Publish, Reply, Request, Unsettled};
+use client_api::request::{Error, Publish, Reply, Request, Unsettled};
 use fe2o3_amqp_types::definitions::AmqpError;
 use fe2o3_amqp_types::messaging::{Accepted, Outcome};
 use fe2o3_amqp_types::transaction::{Declared, TransactionError, TransactionalState};
@@ -42,9 +42,9 @@ pub(super) struct Transaction {
     problem: Option<String>,
 }
 
-/// A transaction whose publishes are with the broker, and the `discharge` that asks for it.
+/// A transaction, and the `discharge` that asks for its commit.
 #[derive(Debug)]
-pub(crate) struct Commit(Transaction, Incoming);
+pub(super) struct Commit(pub(super) Transaction, Incoming);
 
 impl Transaction {
     pub(super) fn publish_count(&self) -> usize {
@@ -77,17 +77,6 @@ impl Transaction {
     }
 }
 
-impl Commit {
-    /// For a session that has ended meanwhile.
-    pub(crate) fn abandon(self, cx: &mut Context, channel: u16) {
-        let deliveries = self.0.abandon(cx);
-        cx.core
-            .requests
-            .settle_batch(channel + 1, client_api::request::Outcome::Return)
-            .extend(deliveries);
-    }
-}
-
 fn unknown_id() -> Failure {
     Failure::link(TransactionError::UnknownId, "this session has no open transaction with that ID")
 }
@@ -108,7 +97,9 @@ impl Session {
             Some((DECLARE, [global_id, _])) if !global_id.is_null() => {
                 Err(Failure::not_implemented("distributed transactions"))
             }
-            Some((DECLARE, _)) if self.transactions.len() >= MAX_TRANSACTIONS => {
+            Some((DECLARE, _))
+                if self.transactions.len() + self.commits.len() >= MAX_TRANSACTIONS =>
+            {
                 let text = format!(
                     "a session may have {MAX_TRANSACTIONS} open transactions; discharge one first"
                 );
@@ -126,22 +117,15 @@ impl Session {
                 Ok(())
             }
             Some((DISCHARGE, [id, fail])) => {
-                let mut transaction =
+                let transaction =
                     self.transactions.remove(&transaction_id(id)).ok_or_else(unknown_id)?;
                 if fail.as_bool() == Some(true) {
                     self.roll_back(cx, transaction);
                     cx.accept(self.channel, incoming.id);
-                } else if let Some(problem) = transaction.problem.take() {
-                    self.roll_back(cx, transaction);
-                    return Err(Failure::link(TransactionError::Rollback, problem));
-                } else {
-                    let publishes = std::mem::take(&mut transaction.publishes);
-                    let commit =
-                        Request::Commit { channel: self.id(), publishes, settlements: Vec::new() };
-                    let pending = Box::new(Commit(transaction, *incoming));
-                    cx.call(commit, Pending::Commit(self.link_id(handle), pending));
+                    return Ok(());
                 }
-                Ok(())
+                self.commits.push_back(Commit(transaction, *incoming));
+                if self.commits.len() == 1 { self.start_commit(cx) } else { Ok(()) }
             }
             _ => Err(Failure::link(
                 AmqpError::DecodeError,
@@ -194,21 +178,41 @@ impl Session {
         Ok(())
     }
 
+    /// Offers the oldest commit to the broker, if there is one.
+    pub(crate) fn start_commit(&mut self, cx: &mut Context) -> Result<(), Failure> {
+        let Some(Commit(transaction, _)) = self.commits.front_mut() else { return Ok(()) };
+        if let Some(problem) = transaction.problem.take() {
+            return self.on_commit_reply(cx, Reply::Refused(Error::precondition(problem)));
+        }
+        let publishes = std::mem::take(&mut transaction.publishes);
+        let commit = Request::Commit { channel: self.id(), publishes, settlements: Vec::new() };
+        cx.call(commit, Pending::Commit(self.channel));
+        Ok(())
+    }
+
     pub(crate) fn on_commit_reply(
         &mut self,
         cx: &mut Context,
-        handle: u32,
-        commit: Commit,
         reply: Reply,
     ) -> Result<(), Failure> {
-        let Commit(transaction, discharge) = commit;
+        let Some(Commit(mut transaction, discharge)) = self.commits.pop_front() else {
+            return Ok(());
+        };
+        if let Reply::Held(publishes) = reply {
+            transaction.publishes = publishes;
+            self.commits.push_front(Commit(transaction, discharge));
+            cx.parked_commits.insert(self.channel);
+            return Ok(());
+        }
         if let Reply::Refused(error) = reply {
+            let handle = transaction.coordinator;
             self.roll_back(cx, transaction);
             let failure = match Failure::from(&error) {
                 failure @ Failure { scope: Scope::Connection, .. } => failure,
                 _ => Failure::link(TransactionError::Rollback, error.text),
             };
-            return self.refuse_transfer(cx, handle, &discharge, failure);
+            self.refuse_transfer(cx, handle, &discharge, failure)?;
+            return self.start_commit(cx);
         }
         cx.usage.replace(transaction.bytes, 0);
         for Settlement { id, held, verdict, is_settled } in transaction.settlements {
@@ -218,7 +222,7 @@ impl Session {
             }
         }
         cx.accept(self.channel, discharge.id);
-        Ok(())
+        self.start_commit(cx)
     }
 
     /// Drops the publishes. A delivery stays with the client unless that has forgotten it, or its link.

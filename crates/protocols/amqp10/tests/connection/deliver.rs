@@ -44,6 +44,15 @@ fn a_drain_ends_after_the_deliveries_of_its_queue() {
 }
 
 #[test]
+fn each_change_of_the_single_active_consumer_is_reported() {
+    let mut it = Harness::linked();
+    for is_active in [false, false, true] {
+        it.post(Event::Activity { channel: 1, consumer: CONSUMER, is_active });
+    }
+    it.expect("", "flow 1: 0+0 active=false, flow 1: 0+0 active=true");
+}
+
+#[test]
 fn a_message_is_split_and_waits_for_the_window() {
     let (mut it, body) = (Harness::with(512, 2), "x".repeat(1000));
     it.send(&receiver(1, "q")).send(&flow((0, 2), [1_u32.into(), Null, 2_u32.into(), Null, Null]));

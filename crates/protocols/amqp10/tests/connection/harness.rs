@@ -90,6 +90,7 @@ impl Harness {
         let refusal = refusal.map(|(_, code)| Error::new(code, "refused"));
         let reply = match (request, refusal) {
             (Request::Publish(publish), _) if self.is_short => return self.session.park(publish),
+            (Request::Commit { publishes, .. }, _) if self.is_short => Reply::Held(publishes),
             (Request::Publish(_), Some(error)) => return self.session.on_publish_refused(1, error),
             (request, _) if !request.expects_reply() => return self.requests.push(description),
             (_, Some(error)) => Reply::Refused(error),
@@ -148,7 +149,8 @@ impl Harness {
             Performative::Flow(flow) => {
                 let [handle, count, credit] =
                     [flow.handle, flow.delivery_count, flow.link_credit].map(Option::unwrap);
-                format!("flow {handle}: {count}+{credit}")
+                let activity = flow.is_active.map_or_default(|it| format!(" active={it}"));
+                format!("flow {handle}: {count}+{credit}{activity}")
             }
             Performative::Transfer(transfer) => {
                 self.partial.extend_from_slice(body);

@@ -40,6 +40,17 @@ fn a_commit_settles_only_after_its_publishes() {
 }
 
 #[test]
+fn a_commit_that_must_wait_lets_receivers_continue() {
+    let (mut it, id) = enlisted();
+    it.is_short = true;
+    it.send(&discharge(&id, false)).expect("commit 1", "");
+    it.send(&credit(1, 1, 1, false)).deliver(8, "next").expect("grant 1", "#1 next");
+    it.is_short = false;
+    it.session.unpark();
+    it.send(&[]).expect("commit 1, Accept [7]", "3-3 accepted");
+}
+
+#[test]
 fn every_other_end_returns_the_deliveries() {
     let rollback = "3-3 rejected amqp:transaction:rollback";
     let (mut it, id) = enlisted();

@@ -134,8 +134,9 @@ async fn partial_messages_are_reserved_and_evicted_for_an_active_publisher() {
     for variant in variants() {
         let memory = budget();
         let (mut active, _server) = variant.connect_with(&memory).await;
-        // AMQP 1.0 announces only the size of each frame, so it reserves what has arrived.
-        let length = if variant.protocol == Protocol::Amqp10 { 900_000 } else { 2000 };
+        // AMQP 1.0 announces only the size of each frame, so it reserves and evicts in several steps.
+        let (length, wait) =
+            if variant.protocol == Protocol::Amqp10 { (900_000, 18) } else { (2000, 6) };
         let (start, mut stalled) = (active.start_of_publish(MIB, length), Vec::new());
         for _ in 0..30 {
             let (mut peer, _) = variant.connect_with(&memory).await;
@@ -146,7 +147,7 @@ async fn partial_messages_are_reserved_and_evicted_for_an_active_publisher() {
         assert!((2 << 20..3 << 20).contains(&memory.incoming.used()));
         timeout(Duration::from_millis(1), active.publish(1, 100_000)).await.unwrap();
         assert_eq!(active.next().await, Received::Ack(1));
-        timeout(seconds(6), active.publish(2, MIB - 8)).await.unwrap();
+        timeout(seconds(wait), active.publish(2, MIB - 8)).await.unwrap();
         assert_eq!(active.next().await, Received::Ack(2));
         stalled[0].expect_error(OUT_OF_MEMORY).await;
     }

@@ -14,6 +14,15 @@ impl Queue {
         self.consumers.get(consumer).and_then(|it| it.link_credit).unwrap_or(0)
     }
 
+    /// Called for each change, and for a grant from zero, which follows an attach and each failover.
+    pub(super) fn report_activity(&self, consumer: ConsumerId, effects: &mut Vec<Effect>) {
+        let is_link = || self.consumers.get(consumer).is_some_and(|it| it.link_credit.is_some());
+        if self.settings.single_active_consumer && is_link() {
+            let is_active = self.consumers.active() == Some(consumer);
+            effects.push(Effect::Activity { consumer, is_active });
+        }
+    }
+
     pub(super) fn reclaim(&mut self, id: ConsumerId, drain: bool, effects: &mut Vec<Effect>) {
         match self.consumers.find(id) {
             Some(_) if drain => _ = self.consumers.drains.insert(id),

@@ -55,11 +55,13 @@ fn a_drain_waits_only_for_messages_that_are_on_their_way() {
 }
 
 #[test]
-fn the_drain_of_a_standby_consumer_ends_at_once() {
+fn a_standby_consumer_is_told_so_and_its_drain_ends_at_once() {
+    let activity = |id, is_active| Effect::Activity { consumer: ConsumerId(id), is_active };
     let mut fixture = Fixture::new(Settings { single_active_consumer: true, ..quorum() });
     fixture.consume(link(1));
     fixture.consume(link(2));
     fixture.publish();
-    assert_eq!(fixture.grant(2, 5), []);
+    assert_eq!(fixture.grant(2, 5), [activity(2, false)]);
     assert_eq!(reclaim(&mut fixture, 2, true), [unused(2, 5)]);
+    assert_eq!(fixture.cancel(1), [activity(2, true)]);
 }

@@ -220,6 +220,9 @@ impl Replica {
             Effect::Recall { consumer } => {
                 self.notify_consumer(queue, consumer, QueueEvent::Recall { consumer });
             }
+            Effect::Activity { consumer, is_active } => {
+                self.notify_consumer(queue, consumer, QueueEvent::Activity { consumer, is_active });
+            }
             Effect::GrantUnused { consumer, count } => {
                 // In order with the end of an attach, at which the consumer's node counts its grants.
                 if let Some(subscription) = self.machine.subscriptions().get(&consumer) {

@@ -769,6 +769,10 @@ impl QueueClient {
                     state.start_offset = Some(offset);
                 }
             }
+            QueueEvent::Activity { consumer, is_active } => {
+                let event = |channel| Event::Activity { channel, consumer, is_active };
+                self.notify_consumer(outboxes, consumer, event);
+            }
             QueueEvent::GrantUnused { consumer, count } => {
                 self.return_grant(outboxes, consumer, count);
             }

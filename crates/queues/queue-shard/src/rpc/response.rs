@@ -68,6 +68,8 @@ pub enum QueueEvent {
     Recall { consumer: ConsumerId },
     /// The queue has taken back the earlier deliveries that the consumer has not received.
     TakenBack { consumer: ConsumerId },
+    /// Whether a consumer with link credit is the single active consumer.
+    Activity { consumer: ConsumerId, is_active: bool },
 }
 
 /// The result of a command that has a waiting caller.
@@ -327,6 +329,7 @@ mod tests {
                 QueueEvent::Recall { consumer: ConsumerId(5) },
                 QueueEvent::TakenBack { consumer: ConsumerId(5) },
                 reply(Reply::Recalling),
+                QueueEvent::Activity { consumer, is_active: true },
             ],
         }
     }
@@ -376,6 +379,7 @@ mod tests {
             E::Reply { reply: Reply::DelayedCancelled(..), .. },
             E::Reply { reply: Reply::Deleted(..), .. }, E::Interrupted { .. },
             E::Recall { .. }, E::TakenBack { .. }, E::Reply { reply: Reply::Recalling, .. },
+            E::Activity { .. },
         };
         golden::assert_values("queue-events", &response.events, codec::encode, |bytes| {
             codec::decode_shared(bytes).unwrap()
