@@ -1,6 +1,6 @@
 apiVersion: v2
 name: leveret
-description: A RabbitMQ-compatible AMQP 0.9.1 message broker
+description: A RabbitMQ-compatible AMQP message broker
 type: application
 version: 0.5.0-dev
 appVersion: "0.5.0-dev"

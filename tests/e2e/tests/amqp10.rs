@@ -8,7 +8,7 @@ use e2e::broker::Broker;
 use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder, quorum_arguments};
 use e2e::ctl::leveretctl;
-use e2e::http::Api;
+use e2e::http::{Api, encode_segment};
 use e2e::node::{self, NodeBuilder};
 use e2e::table;
 use e2e::wait::until;
@@ -161,6 +161,16 @@ async fn credit_survives_the_loss_of_the_leader(cluster: &mut Cluster) {
     }
     assert_eq!(take(&mut receiver, 2).await, ["b", "c"]);
     cluster.await_depth(node, "q", 1);
+    let api = cluster.api(node);
+    until("the link is listed without credit", || {
+        let connections = api.get_json("connections");
+        connections.as_array().unwrap().iter().any(|it| {
+            let path =
+                format!("connections/{}/sessions", encode_segment(it["name"].as_str().unwrap()));
+            let link = &api.get(&path).json()[0]["outgoing_links"][0];
+            link["source_address"] == "q" && link["credit"] == 0 && link["delivery_count"] == 3
+        })
+    });
     receiver.set_credit(5).await.unwrap();
     assert_eq!(take(&mut receiver, 1).await, ["d"]);
 }

@@ -150,7 +150,7 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &QueueCommand) -> Re
         }
         QueueCommand::ListDelayedMessages { exchange, limit, cursor } => {
             let paging = Paging { limit: *limit, cursor: cursor.clone() };
-            let columns = "id due routing_key message_id delay_id payload_bytes overdue";
+            let columns = "id due routing_key message_id delay_id payload_bytes overdue exchange";
             list_pages(cx, path!("exchanges/{}/{}/delayed", vhost, exchange), &[], &paging, columns)
         }
         QueueCommand::CancelDelayedMessage { exchange, id, shown } => {

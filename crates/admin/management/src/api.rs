@@ -33,6 +33,7 @@ mod groups;
 mod health;
 mod journals;
 mod limits;
+mod links;
 mod loss;
 mod messages;
 mod moves;

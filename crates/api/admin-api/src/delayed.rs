@@ -18,6 +18,9 @@ pub struct DelayedQuery {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DelayedMessage {
     pub position: DelayedPosition,
+    /// Older nodes omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exchange: Option<String>,
     pub routing_key: String,
     pub message_id: Option<String>,
     /// The `x-delay-id` header, truncated to 255 bytes.

@@ -28,17 +28,22 @@ impl MessageSelector {
 
     pub(crate) fn matches_properties(&self, properties: &Properties<'_>) -> bool {
         let Properties { message_id, correlation_id, headers, .. } = *properties;
+        // A UUID of AMQP 1.0 is stored as a URN, but applications print it without the prefix.
+        let is = |value: Option<&[u8]>, text: &str| {
+            let prefix = value.and_then(|value| value.strip_suffix(text.as_bytes()));
+            matches!(prefix, Some(b"" | b"urn:uuid:"))
+        };
         let has_term = |term: &str| {
-            let (term, header) = (Some(term.as_bytes()), self.header.as_deref());
-            (header.is_none() && (message_id == term || correlation_id == term))
+            let header = self.header.as_deref();
+            (header.is_none() && (is(message_id, term) || is(correlation_id, term)))
                 || table::entries(headers.unwrap_or_default()).any(|(name, value)| {
                     name != b"BCC"
                         && header.is_none_or(|header| header.as_bytes() == name)
-                        && value.as_key().as_deref() == term
+                        && is(value.as_key().as_deref(), term)
                 })
         };
-        self.message_id.as_ref().is_none_or(|id| message_id == Some(id.as_bytes()))
-            && self.correlation_id.as_ref().is_none_or(|id| correlation_id == Some(id.as_bytes()))
+        self.message_id.as_ref().is_none_or(|id| is(message_id, id))
+            && self.correlation_id.as_ref().is_none_or(|id| is(correlation_id, id))
             && self.term.as_deref().is_none_or(has_term)
     }
 }
@@ -53,7 +58,7 @@ mod tests {
     fn term_matches_ids_and_headers_but_not_bcc() {
         let properties = Properties {
             message_id: Some(b"m"),
-            correlation_id: Some(b"c"),
+            correlation_id: Some(b"urn:uuid:c"),
             headers: Some(b"\x01nI\0\0\0\x2a\x01sS\0\0\0\x02ab\x03BCCS\0\0\0\x01x"),
             ..Properties::default()
         };

@@ -75,6 +75,20 @@ pub struct ChannelStatus {
     pub counts: ChannelCounts,
     /// Oldest first.
     pub consumers: Vec<ConsumerStatus>,
+    pub links: Vec<LinkStatus>,
+}
+
+/// A snapshot of a link of AMQP 1.0.
+#[derive(Debug, Clone, Default, serde::Serialize, serde::Deserialize)]
+pub struct LinkStatus {
+    pub handle: u32,
+    pub name: String,
+    /// The target of a sender, or the source of a receiver.
+    pub address: Option<String>,
+    /// Whether the client sends.
+    pub is_sender: bool,
+    pub delivery_count: u32,
+    pub credit: u32,
 }
 
 /// Message counters of a channel since it was opened.

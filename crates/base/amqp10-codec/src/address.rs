@@ -20,3 +20,10 @@ pub fn decode(segment: &str) -> Option<Cow<'_, str>> {
 pub fn of_queue(name: &[u8]) -> String {
     format!("{QUEUE_PREFIX}{}", encode(name))
 }
+
+/// Whether a stored `reply_to` is an address already, as a client of STOMP gives it.
+pub fn is_path(text: &[u8]) -> bool {
+    [QUEUE_PREFIX, "/queue/", "/amq/queue/", "/topic/", "/exchange/", "/exchanges/"]
+        .iter()
+        .any(|prefix| text.starts_with(prefix.as_bytes()))
+}

@@ -12,12 +12,14 @@ mod properties;
 
 use message::amqp10::ENCODED_BODY;
 use message::delay::DELAY_HEADER;
+use message::mqtt::{CORRELATION_DATA, RESPONSE_KEY};
 use message::properties::{MessageExt as _, Properties};
 use message::table;
 use model::message::Message;
 
 use self::headers::Headers;
 use self::properties::StoredFields;
+use crate::address;
 use crate::sections::{Section, Sections, section};
 use crate::value::code;
 use crate::write;
@@ -49,6 +51,12 @@ impl Converter {
         headers.clear();
         headers::store(headers, &mut self.scratch, application.value, headers::of_property);
         headers::store(headers, &mut self.scratch, annotations.value, headers::of_annotation);
+        // A response to MQTT needs its correlation data back.
+        if let [.., id] = properties.value.fields::<6>()
+            && id.code() == code::BINARY
+        {
+            table::set(headers, CORRELATION_DATA, table::Value { tag: b'x', bytes: id.data() });
+        }
         if let Some(delay) = delay {
             let bytes = &i64::try_from(delay).unwrap_or(i64::MAX).to_be_bytes();
             table::set(headers, DELAY_HEADER, table::Value { tag: b'l', bytes });
@@ -109,6 +117,18 @@ impl Converter {
         let annotations = saved(SAVED_ANNOTATIONS, section::ANNOTATIONS);
         let properties = saved(SAVED_PROPERTIES, section::PROPERTIES);
         let application = saved(SAVED_APPLICATION, section::APPLICATION);
+        // An MQTT request has these in headers. The response topic belongs to the exchange of the request.
+        let [key, correlation] = [RESPONSE_KEY, CORRELATION_DATA]
+            .map(|name| properties.raw.is_empty().then(|| headers.take(name)).flatten());
+        let response_address = key.map(|key| {
+            let [exchange, key] = [message.raw_route().0, key.bytes].map(address::encode);
+            format!("/exchanges/{exchange}/{key}")
+        });
+        let stored = Properties {
+            reply_to: stored.reply_to.or(response_address.as_deref().map(str::as_bytes)),
+            correlation_id: stored.correlation_id.or(correlation.map(|it| it.bytes)),
+            ..stored
+        };
         let failures = headers.take(headers::DELIVERY_COUNT).filter(|_| redelivered);
         write_header(out, &stored, redelivered, failures.and_then(|it| it.as_integer()));
         // These come last, but have the first choice among the headers.

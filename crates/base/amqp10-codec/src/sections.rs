@@ -124,16 +124,28 @@ impl<'a> Sections<'a> {
 
 /// The milliseconds after `now` for which these `annotations` would make JMS, Artemis or Service Bus hold
 /// a message back.
+///
+/// # Errors
+/// Fails if such an annotation is neither a number, a timestamp nor null.
 #[inline]
-pub fn requested_delay(annotations: Value<'_>, now: u64) -> Option<u64> {
+pub fn requested_delay(annotations: Value<'_>, now: u64) -> Result<Option<u64>, DecodeError> {
     let (mut at, mut delay) = (None, None);
-    for (key, value) in annotations.entries() {
-        match key.data() {
-            b"x-opt-delivery-time" | b"x-opt-scheduled-enqueue-time" => at = value.as_integer(),
-            b"x-opt-delivery-delay" => delay = value.as_integer(),
-            _ => {}
-        }
+    for (key, value) in annotations.entries().filter(|(_, value)| !value.is_null()) {
+        let field = match key.data() {
+            b"x-opt-delivery-time" | b"x-opt-scheduled-enqueue-time" => &mut at,
+            b"x-opt-delivery-delay" => &mut delay,
+            _ => continue,
+        };
+        let invalid = DecodeError::Invalid("delivery time or delay; give milliseconds as a number");
+        *field = Some(value.as_integer().or_else(|| round_up(value)).ok_or(invalid)?);
     }
     let until_due = at.map(|at| at.saturating_sub_unsigned(now));
-    until_due.or(delay).map(|delay| delay.try_into().unwrap_or(0))
+    Ok(until_due.or(delay).map(|delay| delay.try_into().unwrap_or(0)))
+}
+
+/// JavaScript sends a number with a fraction as a double.
+#[expect(clippy::cast_possible_truncation, reason = "the cast saturates")]
+fn round_up(value: Value<'_>) -> Option<i64> {
+    let bytes = value.data().try_into().ok().filter(|_| value.code() == 0x82)?;
+    Some(f64::from_be_bytes(bytes).ceil() as i64)
 }

@@ -7,6 +7,10 @@ use crate::properties::MessageExt as _;
 
 /// Present only if the topic cannot be derived from the routing key.
 pub const TOPIC_HEADER: &str = "x-mqtt-topic";
+/// The header with the routing key of the response topic.
+pub const RESPONSE_KEY: &str = "x-reply-to-topic";
+/// The header with correlation data that is no short text.
+pub const CORRELATION_DATA: &str = "x-correlation-id";
 
 /// The topic under which MQTT clients receive a message. It may be invalid.
 ///

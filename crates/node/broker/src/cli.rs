@@ -27,7 +27,7 @@ increasing order of precedence. A key's variable is LEVERET_ followed by the key
 two underscores for each dot: data_dir is LEVERET_DATA_DIR, listeners.amqp is
 LEVERET_LISTENERS__AMQP. `leveret config check` prints the effective configuration.";
 
-/// Leveret, a RabbitMQ-compatible AMQP 0.9.1 message broker.
+/// Leveret, a RabbitMQ-compatible AMQP message broker.
 ///
 /// Runs a node unless a command is given. No configuration is required: by default the node serves
 /// AMQP on port 5672, the HTTP API on 15672 and metrics on 15692, stores its data in ./data, and

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use client_api::request::{Delivery, LinkSource, Publish};
-use client_api::status::ConsumerStatus;
+use client_api::status::{ConsumerStatus, LinkStatus};
 
 use crate::address::Address;
 use crate::context::{Context, Origin};
@@ -24,6 +24,25 @@ pub(crate) enum Link {
     Detached,
 }
 
+/// How operators know a link.
+#[derive(Debug, Clone)]
+pub(crate) struct Label {
+    pub(crate) name: String,
+    pub(crate) address: Option<String>,
+}
+
+impl Link {
+    pub(crate) fn status(&self, handle: u32) -> Option<LinkStatus> {
+        let (label, (delivery_count, credit, _)) = match self {
+            Self::Sender(it) => (&it.label, (it.delivery_count, it.credit, false)),
+            Self::Receiver(it) => (&it.label, it.credit.state()),
+            Self::Detached => return None,
+        };
+        let (Label { name, address }, is_sender) = (label.clone(), matches!(self, Self::Sender(_)));
+        Some(LinkStatus { handle, name, address, is_sender, delivery_count, credit })
+    }
+}
+
 /// What the messages of a [`Sender`] are for.
 #[derive(Debug)]
 pub(crate) enum Target {
@@ -39,6 +58,7 @@ pub(crate) enum Target {
 /// A link on which the client sends.
 #[derive(Debug)]
 pub(crate) struct Sender {
+    pub(crate) label: Label,
     pub(crate) target: Target,
     /// A queue that ends with the link.
     pub(crate) own_queue: Option<String>,
@@ -68,8 +88,14 @@ pub(crate) fn size_of(publish: &Publish) -> u64 {
 }
 
 impl Sender {
-    pub(crate) fn new(target: Target, own_queue: Option<String>, delivery_count: u32) -> Self {
+    pub(crate) fn new(
+        label: Label,
+        target: Target,
+        own_queue: Option<String>,
+        delivery_count: u32,
+    ) -> Self {
         Self {
+            label,
             target,
             own_queue,
             delivery_count,
@@ -89,7 +115,7 @@ impl Sender {
     /// As many messages as several links can park without stopping their connection.
     #[inline]
     pub(crate) fn full_credit(&self, cx: &Context) -> u32 {
-        let count = cx.core.parking_capacity() / 4 / self.recent_bytes;
+        let count = cx.core.parking_capacity() / 16 / self.recent_bytes;
         u32::try_from(count).map_or(MAX_CREDIT, |count| count.clamp(2, MAX_CREDIT))
     }
 
@@ -134,6 +160,7 @@ pub(crate) enum Feed {
 /// A link on which the client receives.
 #[derive(Debug)]
 pub(crate) struct Receiver {
+    pub(crate) label: Label,
     pub(crate) feed: Feed,
     /// A queue that ends with the link.
     pub(crate) own_queue: Option<String>,

@@ -42,6 +42,7 @@ impl Verdict {
                 let [has_failed, is_undeliverable, annotations] = list.fields();
                 let is_failure = has_failed.as_bool() == Some(true);
                 let delay_ms = requested_delay(annotations, now)
+                    .unwrap_or_default()
                     .and_then(|delay| delay.min(MAX_DELAY_MS.into()).try_into().ok());
                 let outcome = match (is_undeliverable.as_bool(), delay_ms) {
                     // The client has not asked to drop the message, so it is kept even without a target.

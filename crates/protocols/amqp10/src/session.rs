@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use amqp10_codec::frame::{Flow, Layer};
 use client_api::request::{ChannelId, Outcome, Publish, Request, Unsettled};
-use client_api::status::{ChannelCounts, ChannelStatus, ConsumerStatus};
+use client_api::status::{ChannelCounts, ChannelStatus, ConsumerStatus, LinkStatus};
 use fe2o3_amqp_types::definitions::{Handle, SessionError};
 use fe2o3_amqp_types::performatives::{Begin, Detach};
 use model::discards::DiscardReason;
@@ -196,16 +196,18 @@ impl Session {
 
     /// Ends a link from the broker's side.
     pub(crate) fn detach(&mut self, cx: &mut Context, handle: u32, failure: &Failure) {
-        match self.links.get_mut(&handle).map(|link| std::mem::replace(link, Link::Detached)) {
-            Some(Link::Detached) | None => return,
-            Some(Link::Receiver(receiver)) => self.abort_consumer(cx, handle, receiver),
-            Some(link) => self.release_link(cx, handle, link),
+        let Some(link) = self.links.get_mut(&handle) else { return };
+        let Some(LinkStatus { name, .. }) = link.status(handle) else { return };
+        match std::mem::replace(link, Link::Detached) {
+            Link::Receiver(receiver) => self.abort_consumer(cx, handle, receiver),
+            link => self.release_link(cx, handle, link),
         }
-        self.send_detach(cx, handle, failure);
+        self.send_detach(cx, handle, &name, failure);
     }
 
-    fn send_detach(&self, cx: &mut Context, handle: u32, failure: &Failure) {
-        cx.log(self.channel, failure);
+    fn send_detach(&self, cx: &mut Context, handle: u32, name: &str, failure: &Failure) {
+        let description = format!("link '{name:.64}' was detached: {}", failure.description);
+        cx.log(self.channel, &Failure { description, ..failure.clone() });
         cx.send(
             self.channel,
             &Detach { handle: Handle(handle), closed: true, error: Some(failure.to_error()) },
@@ -335,6 +337,7 @@ impl Session {
             uncommitted_settlements: self.unsettled_count() - self.unsettled.len(),
             counts: self.counts,
             consumers: self.consumers().cloned().collect(),
+            links: self.links.iter().filter_map(|(handle, link)| link.status(*handle)).collect(),
             ..ChannelStatus::default()
         }
     }

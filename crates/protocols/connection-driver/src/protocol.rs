@@ -377,7 +377,7 @@ impl Core {
 
     /// A session that has parked this many bytes must stop reading.
     pub fn parking_capacity(&self) -> u64 {
-        self.incoming_capacity / 8
+        self.incoming_capacity / 2
     }
 
     /// Returns `prefix` followed by 22 random URL-safe characters.

@@ -11,7 +11,7 @@ use std::num::{NonZeroU16, NonZeroU32};
 use bytes::BufMut;
 use client_api::request::{Publish, PublishOptions};
 use connection_driver::protocol::{CHANNEL, Core};
-use message::mqtt::TOPIC_HEADER;
+use message::mqtt::{CORRELATION_DATA, RESPONSE_KEY, TOPIC_HEADER};
 use message::properties::{MessageExt as _, Properties};
 use message::table::{self, Value};
 use model::message::Message;
@@ -33,9 +33,6 @@ const CLIENT_ID: &str = "x-mqtt-client-id";
 const USER_PROPERTIES: &str = "x-mqtt-user-properties";
 /// The response topic, if its routing key does not preserve it.
 const RESPONSE_TOPIC: &str = "x-mqtt-response-topic";
-const RESPONSE_KEY: &str = "x-reply-to-topic";
-/// Correlation data that is no short text.
-const CORRELATION_DATA: &str = "x-correlation-id";
 
 const TRUE: Value<'_> = Value { tag: b't', bytes: &[1] };
 

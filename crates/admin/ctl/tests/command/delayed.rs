@@ -11,7 +11,7 @@ fn list_delayed_messages_continues_after_a_short_page() {
     let pages = [(200, r#"{"items":[],"next":"1000-4"}"#), (200, last)];
     let args = ["-s", "list_delayed_messages", "a/b", "-p", "shop", "--limit", "3"];
     let (exit, out, _, requests) = run_ctl(&args, &pages);
-    assert_eq!((exit, out.as_str()), (Exit::Success, "7\t2000\tk\t\tjob\t5\t\n"));
+    assert_eq!((exit, out.as_str()), (Exit::Success, "7\t2000\tk\t\tjob\t5\t\t\n"));
     let first = "GET /api/exchanges/shop/a%2Fb/delayed?count=3";
     assert_eq!(requests, [first.to_owned(), format!("{first}&cursor=1000-4")]);
 }

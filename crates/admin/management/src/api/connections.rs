@@ -401,7 +401,7 @@ async fn close_on_its_node(cx: &RequestContext, connection: &ConnectionInfo) -> 
     Ok(())
 }
 
-async fn find(cx: &RequestContext, name: &str) -> ApiResult<ConnectionInfo> {
+pub(super) async fn find(cx: &RequestContext, name: &str) -> ApiResult<ConnectionInfo> {
     find_in(cx, &cx.cluster_stats(StatsQuery::CONNECTIONS).await, name)
 }
 

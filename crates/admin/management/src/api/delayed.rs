@@ -58,6 +58,8 @@ struct PendingMessage {
     id: String,
     /// When the message will be routed, in milliseconds since the Unix epoch.
     due: u64,
+    /// The exchange to which it was published, which is where a scheduled message goes.
+    exchange: Option<String>,
     routing_key: String,
     /// The `message_id` property.
     message_id: Option<String>,
@@ -74,6 +76,7 @@ impl From<DelayedMessage> for PendingMessage {
         Self {
             id: message.position.id.to_string(),
             due: runtime::clock::to_wall_time(message.position.due_ms),
+            exchange: message.exchange,
             routing_key: message.routing_key,
             message_id: message.message_id,
             delay_id: message.delay_id,

@@ -35,7 +35,6 @@ pub(super) fn routes() -> Vec<Route> {
         Route::new(Access::Management, handler!(list_used_deprecated)),
         Route::new(Access::Management, handler!(list_unsupported))
             .alias("/trace-files")
-            .alias("/connections/{name}/sessions")
             .alias("/federation-links")
             .alias("/federation-links/{vhost}")
             .alias("/traces")

@@ -147,6 +147,7 @@ fn modules() -> Vec<Module> {
         ("health", super::health::routes),
         ("journals", super::journals::routes),
         ("limits", super::limits::routes),
+        ("links", super::links::routes),
         ("messages", super::messages::routes),
         ("moves", super::moves::routes),
         ("node_config", super::node_config::routes),

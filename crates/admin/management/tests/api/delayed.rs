@@ -38,7 +38,7 @@ async fn pending_messages_are_paged_in_due_order() {
     let (api, _) = setup().await;
     let first = api.get(&format!("{PENDING}?count=1")).await.json;
     let expected = json!([{"id": "2", "due": 1000, "routing_key": "key", "message_id": null,
-        "delay_id": "job-2", "payload_bytes": 3, "overdue": false}]);
+        "exchange": "later", "delay_id": "job-2", "payload_bytes": 3, "overdue": false}]);
     assert_eq!(first["items"], expected);
     let cursor = first["next"].as_str().unwrap();
     let rest = api.get(&format!("{PENDING}?cursor={cursor}")).await.json;

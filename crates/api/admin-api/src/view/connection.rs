@@ -1,6 +1,7 @@
 //! Client connections and their channels.
 
 use amq_protocol_types::FieldTable;
+pub use client_api::status::LinkStatus;
 use model::counters::{ByteCounters, MessageCounters};
 use model::id::ConnectionId;
 use serde::{Deserialize, Serialize};
@@ -142,6 +143,8 @@ pub struct ChannelInfo {
     pub acks_uncommitted: u64,
     #[serde(default, skip_serializing_if = "MessageCounters::is_zero")]
     pub counters: MessageCounters,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub links: Vec<LinkStatus>,
 }
 
 impl ChannelInfo {

@@ -15,8 +15,8 @@ use crate::write;
 pub(super) const BASIC_TYPE: &str = "x-basic-type";
 pub(super) const DELIVERY_COUNT: &str = "x-delivery-count";
 
-/// Whether only the broker sets this annotation. A client that passes on what it has received would
-/// otherwise repeat it.
+/// Whether this annotation concerns one hop. A client that passes on what it has received would otherwise
+/// repeat it.
 #[inline]
 fn is_reserved(name: &[u8]) -> bool {
     matches!(
@@ -27,6 +27,7 @@ fn is_reserved(name: &[u8]) -> bool {
             | b"x-opt-deaths"
             | b"x-death"
             | b"x-delivery-count"
+            | b"x-opt-delivery-delay"
     ) || name.starts_with(SAVED_PREFIX.as_bytes())
 }
 

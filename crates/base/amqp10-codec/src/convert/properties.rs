@@ -154,6 +154,7 @@ fn write_text(out: &mut Vec<u8>, index: usize, text: &[u8]) {
             None => write::text(out, text),
         },
         USER_ID => write::bytes(out, code::BINARY, text),
+        4 if address::is_path(text) => write::text(out, text),
         4 => write::text(out, address::of_queue(text).as_bytes()),
         6 | 7 if text.is_ascii() => write::bytes(out, code::SYMBOL, text),
         10 if str::from_utf8(text).is_ok() => write::bytes(out, code::STRING, text),

@@ -3,7 +3,7 @@
 use amq_protocol::protocol::BasicProperties;
 use amqp10_codec::convert::Converter;
 use amqp10_codec::filter::PropertyFilter;
-use amqp10_codec::sections::{Sections, section};
+use amqp10_codec::sections::{Sections, requested_delay, section};
 use message::properties::{MessageExt as _, Properties};
 use message::table;
 use model::message::Message;
@@ -114,6 +114,37 @@ fn an_edit_of_a_stored_field_wins_and_keeps_the_others() {
     assert_eq!([id.as_str(), subject.as_str()], [Some("b"), Some("subject")]);
     assert_eq!(application.value.get("try").as_str(), Some("again"));
     assert_eq!(application.value.get("n").raw(), encode(&2_u8.into()));
+}
+
+#[test]
+fn requests_of_stomp_and_mqtt_can_be_answered() {
+    let mut headers = Vec::new();
+    table::append(&mut headers, "x-reply-to-topic", table::Value::string(b"a b"));
+    table::append(&mut headers, "x-correlation-id", table::Value { tag: b'x', bytes: b"\xff" });
+    let none = Properties::default();
+    for (request, address, correlation) in [
+        (Properties { reply_to: Some(b"/queue/r"), ..none }, "/queue/r", None),
+        (Properties { reply_to: Some(b"/r"), ..none }, "/queues/%2Fr", None),
+        (Properties { headers: Some(&headers), ..none }, "/exchanges/x/a%20b", Some(&b"\xff"[..])),
+    ] {
+        let restored = restore(&Message::from_parts("x", "k", &request.encode(), b""));
+        let [.., reply_to, id] = Sections::parse(&restored).unwrap().properties.value.fields::<6>();
+        assert_eq!((reply_to.as_str(), id.as_bytes()), (Some(address), correlation));
+        assert_eq!(store(&restored).header("x-correlation-id").map(|it| it.bytes), correlation);
+    }
+}
+
+#[test]
+fn a_delay_must_be_a_number_and_is_not_passed_on() {
+    for (value, expected) in
+        [(5_u32.into(), Some(5)), (4.5.into(), Some(5)), ((-1).into(), Some(0)), ("5".into(), None)]
+    {
+        let bytes = encode(&describe(section::ANNOTATIONS, map([("x-opt-delivery-delay", value)])));
+        let delay =
+            |bytes: &[u8]| requested_delay(Sections::parse(bytes).unwrap().annotations.value, 0);
+        assert_eq!(delay(&bytes).ok(), expected.map(Some));
+        assert_eq!(delay(&restore(&store(&bytes))), Ok(None));
+    }
 }
 
 #[test]

@@ -52,6 +52,7 @@ fn describe(position: DelayedPosition, entry: &BrowseEntry) -> DelayedMessage {
     let text = |bytes: &[u8]| String::from_utf8_lossy(&bytes[..bytes.len().min(255)]).into_owned();
     DelayedMessage {
         position,
+        exchange: message.map(|it| it.exchange().to_owned()),
         routing_key: message.map_or("", Message::routing_key).to_owned(),
         message_id: properties.message_id.map(text),
         delay_id: match properties.headers.and_then(DelayRequest::parse) {

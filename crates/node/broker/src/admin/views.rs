@@ -293,6 +293,7 @@ fn channel_infos(
         unconfirmed: channel.unconfirmed,
         uncommitted: channel.uncommitted as u64,
         acks_uncommitted: channel.uncommitted_settlements as u64,
+        links: channel.links.clone(),
         counters: MessageCounters {
             publish: channel.counts.published,
             confirm: channel.counts.confirmed,

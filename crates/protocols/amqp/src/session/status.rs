@@ -47,5 +47,6 @@ fn channel_status((number, channel): (ChannelId, &Channel)) -> ChannelStatus {
         uncommitted_settlements: transaction.map_or(0, Transaction::settlement_count),
         counts: channel.counts,
         consumers: consumers.collect(),
+        links: Vec::new(),
     }
 }

@@ -24,7 +24,7 @@ use crate::address::{Address, Form};
 use crate::context::{Context, LinkId, Pending};
 use crate::credit::Credit;
 use crate::failure::{Failure, Scope};
-use crate::link::{Feed, Link, Receiver, Sender, Target};
+use crate::link::{Feed, Label, Link, Receiver, Sender, Target};
 use crate::management;
 use crate::outcome::Verdict;
 use crate::terminus::{self, has_capability};
@@ -197,6 +197,22 @@ impl Attaching {
     }
 }
 
+/// Fills in what the broker decides about its end of a link, and returns the address of that end.
+fn complete_terminus(attach: &mut Attach, dynamic_address: Option<String>) -> Option<String> {
+    let address = match (&attach.role, attach.source.as_deref_mut(), attach.target.as_deref_mut()) {
+        (Role::Sender, _, Some(TargetArchetype::Coordinator(coordinator))) => {
+            let offered = vec![TxnCapability::LocalTransactions, TxnCapability::MultiTxnsPerSsn];
+            *coordinator = Coordinator::new(Some(offered.into()));
+            return None;
+        }
+        (Role::Sender, _, Some(TargetArchetype::Target(target))) => &mut target.address,
+        (Role::Receiver, Some(source), _) => &mut source.address,
+        _ => return None,
+    };
+    *address = dynamic_address.or(address.take());
+    address.clone()
+}
+
 impl Session {
     /// `encoded` is the same `attach`.
     pub(crate) fn on_attach(
@@ -300,8 +316,9 @@ impl Session {
             Role::Sender => it.attach.target = None,
             Role::Receiver => it.attach.source = None,
         }
+        let name = it.attach.name.clone();
         self.send_attach(cx, it.attach);
-        self.send_detach(cx, it.link.handle, &failure);
+        self.send_detach(cx, it.link.handle, &name, &failure);
         Ok(())
     }
 
@@ -314,9 +331,16 @@ impl Session {
             default_verdict,
             ..
         } = it;
-        let mut dynamic_name = own_queue.clone().filter(|_| it.is_dynamic);
+        let dynamic_name = match &reply {
+            Reply::Linked { source: LinkSource::Replies(name), .. } => Some(name),
+            _ => own_queue.as_ref().filter(|_| it.is_dynamic),
+        };
+        let address = dynamic_name.map(|name| address::of_queue(name.as_bytes()));
+        let address = complete_terminus(&mut attach, address);
+        let label = Label { name: attach.name.clone(), address };
         let receive = |feed| {
             Link::Receiver(Box::new(Receiver {
+                label: label.clone(),
                 feed,
                 own_queue: own_queue.clone(),
                 credit: Credit::default(),
@@ -334,12 +358,9 @@ impl Session {
         let link = match (goal, reply) {
             (Goal::Sender(target), _) => {
                 let count = attach.initial_delivery_count.unwrap_or(0);
-                Link::Sender(Box::new(Sender::new(target, own_queue, count)))
+                Link::Sender(Box::new(Sender::new(label, target, own_queue, count)))
             }
             (Goal::Consumer(consume), Reply::Linked { consumer: id, queue, source }) => {
-                if let LinkSource::Replies(name) = &source {
-                    dynamic_name = Some(name.clone());
-                }
                 self.by_consumer.insert(id, handle);
                 let Consume { queue: queue_name, tag, no_ack, exclusive, .. } = consume;
                 receive(Feed::Consumer(
@@ -350,19 +371,6 @@ impl Session {
             _ => receive(Feed::Management(attach.name.clone())),
         };
         self.links.insert(handle, link);
-        let address = dynamic_name.map(|name| address::of_queue(name.as_bytes()));
-        match (&attach.role, attach.source.as_deref_mut(), attach.target.as_deref_mut()) {
-            (Role::Sender, _, Some(TargetArchetype::Coordinator(coordinator))) => {
-                let offered =
-                    vec![TxnCapability::LocalTransactions, TxnCapability::MultiTxnsPerSsn];
-                *coordinator = Coordinator::new(Some(offered.into()));
-            }
-            (Role::Sender, _, Some(TargetArchetype::Target(target))) if address.is_some() => {
-                target.address = address;
-            }
-            (Role::Receiver, Some(source), _) if address.is_some() => source.address = address,
-            _ => {}
-        }
         self.send_attach(cx, attach);
         self.replenish(cx, handle);
     }

@@ -3,6 +3,7 @@
 use amqp10_codec::frame::Transfer;
 use amqp10_codec::sections::{Sections, requested_delay};
 use client_api::request::{Error, Event, Publish, PublishOptions};
+use connection_driver::protocol::Core;
 use fe2o3_amqp_types::definitions::{AmqpError, LinkError};
 use fe2o3_amqp_types::messaging::{Rejected, Released};
 use message::properties::Properties;
@@ -104,7 +105,7 @@ impl Session {
         let is_request = is_management || matches!(sender.target, Target::Coordinator);
         let converted_bytes = bytes.len() - if is_request { 0 } else { sections.tail.len() };
         if converted_bytes > cx.core.limits.frame_size as usize {
-            return Err(too_many_properties(cx));
+            return Err(too_many_properties(&cx.core));
         }
         let relayed;
         let address = match &sender.target {
@@ -133,6 +134,7 @@ impl Session {
             }
         };
         let delay = requested_delay(sections.annotations.value, cx.core.timers.wall_time())
+            .map_err(|error| Failure::link(AmqpError::InvalidField, error.to_string()))?
             .filter(|delay| *delay > 0);
         let (message, claims_other_user) = convert(cx, address, &sections, delay)?;
         let requires_queue = matches!(sender.target, Target::Fixed(_)) && address.queue().is_some();
@@ -304,11 +306,11 @@ fn relay_address(sections: &Sections<'_>) -> Result<Address, Failure> {
     Address::parse(sections.to().ok_or_else(missing)?, is_topic)
 }
 
-fn too_many_properties(cx: &Context) -> Failure {
+fn too_many_properties(core: &Core) -> Failure {
     let text = format!(
         "the properties and annotations of the message are stored twice, and must then fit in {} bytes; move \
          data to the body, or raise limits.frame_size",
-        cx.core.limits.frame_size
+        core.limits.frame_size
     );
     Failure::link(LinkError::MessageSizeExceeded, text)
 }
@@ -328,8 +330,13 @@ fn convert(
     };
     let core = &cx.core;
     let build = |properties: &Properties<'_>, body: &[u8]| {
-        let message = core.limits.build_message(&address.exchange, key, properties, body)?;
+        let is_too_large =
+            properties.headers.is_some_and(|it| it.len() > core.limits.frame_size as usize);
+        let message = core.limits.build_message(&address.exchange, key, properties, body);
+        let message = message.map_err(|error| {
+            if is_too_large { too_many_properties(core) } else { Failure::from(&error) }
+        })?;
         Ok((message, properties.user_id.is_some_and(|name| name != core.user.as_bytes())))
     };
-    cx.converter.store(sections, delay, build).map_err(|error: Error| Failure::from(&error))
+    cx.converter.store(sections, delay, build)
 }

@@ -629,6 +629,22 @@ export interface LimitValue {
   value: number;
 }
 
+export interface Link {
+  credit: number;
+  delivery_count: number;
+  handle: number;
+  link_name: string;
+  source_address?: string;
+  target_address?: string;
+}
+
+export interface LinkSession {
+  channel_number: number;
+  incoming_links: Array<Link>;
+  outgoing_links: Array<Link>;
+  outgoing_unsettled_deliveries: number;
+}
+
 export interface LinkTraffic {
   recv_bytes: number;
   recv_bytes_details: Rate;
@@ -970,6 +986,7 @@ export type PayloadEncoding = "string" | "base64";
 export interface PendingMessage {
   delay_id?: string | null;
   due: number;
+  exchange?: string | null;
   id: string;
   message_id?: string | null;
   overdue: boolean;

@@ -1,10 +1,11 @@
 import { request } from "../api/client";
-import type { Channel, Connection } from "../api/types";
+import { useResource } from "../api/resource";
+import type { Channel, Connection, LinkSession } from "../api/types";
 import { age, byteRate, bytes, count, dateTime, valueText } from "../lib/format";
 import { navigate, path } from "../lib/router";
 import { Activity, TrafficChart, useHistory } from "../parts/charts";
 import { NodeLink, State, UserLink, useScope, VhostLink } from "../parts/links";
-import { numeric } from "../ui/DataTable";
+import { DataTable, numeric } from "../ui/DataTable";
 import { Confirm } from "../ui/dialog";
 import { Input } from "../ui/fields";
 import type { Values } from "../ui/Form";
@@ -15,7 +16,7 @@ import { Name, Pairs } from "../ui/text";
 import { CHANNEL_COLUMNS } from "./Channels";
 
 const clientName = (connection?: Connection) => valueText(connection?.user_provided_name ?? "");
-const isAmqp = (connection: Connection) => connection.protocol.endsWith("0-9-1");
+const isAmqp = (connection: Connection) => connection.protocol.includes("AMQP");
 
 export function Connections() {
   const { url, vhostColumn } = useScope("connections");
@@ -109,6 +110,11 @@ export function ConnectionPage({ name }: { name: string }) {
                 columns={CHANNEL_COLUMNS}
               />
             </Section>
+            {connection.protocol.endsWith("1-0") && (
+              <Section title="Links">
+                <Links url={`${url}/sessions`} />
+              </Section>
+            )}
             <Section title="Details">
               <Facts
                 of={{
@@ -141,6 +147,33 @@ export function ConnectionPage({ name }: { name: string }) {
         )}
       </Loaded>
     </Page>
+  );
+}
+
+function Links({ url }: { url: string }) {
+  const rowsOf = (session: LinkSession) => [
+    ...session.incoming_links.map((link) => ({ ...link, role: "Sender" })),
+    ...session.outgoing_links.map((link) => ({ ...link, role: "Receiver" })),
+  ];
+  return (
+    <Loaded from={useResource<LinkSession[]>(url)}>
+      {(sessions) => (
+        <DataTable
+          label="links"
+          rows={sessions.flatMap(rowsOf)}
+          columns={[
+            { title: "Name", cell: (link) => <Name of={link.link_name} /> },
+            { title: "Role", cell: (link) => link.role },
+            {
+              title: "Address",
+              cell: (link) => <Name of={link.target_address ?? link.source_address} />,
+            },
+            numeric("Credit", (link) => count(link.credit)),
+            numeric("Delivery count", (link) => count(link.delivery_count)),
+          ]}
+        />
+      )}
+    </Loaded>
   );
 }
 

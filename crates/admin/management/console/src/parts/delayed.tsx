@@ -71,6 +71,7 @@ export function PendingMessages({ exchange }: { exchange: Exchange }) {
                 numeric("Remaining", (row) =>
                   row.overdue ? <Badges of={["overdue"]} /> : duration(row.due - Date.now()),
                 ),
+                { title: "Published to", cell: (row) => <Name of={row.exchange} /> },
                 { title: "Routing key", cell: (row) => <Name of={row.routing_key} /> },
                 { title: "Message ID", cell: (row) => <Name of={row.message_id} /> },
                 { title: "Delay ID", cell: (row) => <Name of={row.delay_id} /> },

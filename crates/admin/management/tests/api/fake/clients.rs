@@ -30,6 +30,7 @@ pub(super) fn channel(connection: &ConnectionInfo) -> ChannelInfo {
         unconfirmed: 0,
         uncommitted: 0,
         acks_uncommitted: 0,
+        links: Vec::new(),
         counters: MessageCounters::default(),
     }
 }

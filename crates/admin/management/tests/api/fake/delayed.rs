@@ -22,6 +22,7 @@ impl FakeNode {
                 position,
                 routing_key: "key".to_owned(),
                 message_id: None,
+                exchange: Some("later".into()),
                 delay_id: Some(format!("job-{}", position.id)),
                 body_bytes: 3,
                 is_overdue: false,
