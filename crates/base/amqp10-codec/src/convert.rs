@@ -54,8 +54,9 @@ impl Converter {
         // A response to MQTT needs its correlation data back.
         if let [.., id] = properties.value.fields::<6>()
             && id.code() == code::BINARY
+            && table::get(headers, CORRELATION_DATA).is_none()
         {
-            table::set(headers, CORRELATION_DATA, table::Value { tag: b'x', bytes: id.data() });
+            table::append(headers, CORRELATION_DATA, table::Value { tag: b'x', bytes: id.data() });
         }
         if let Some(delay) = delay {
             let bytes = &i64::try_from(delay).unwrap_or(i64::MAX).to_be_bytes();
@@ -118,8 +119,14 @@ impl Converter {
         let properties = saved(SAVED_PROPERTIES, section::PROPERTIES);
         let application = saved(SAVED_APPLICATION, section::APPLICATION);
         // An MQTT request has these in headers. The response topic belongs to the exchange of the request.
-        let [key, correlation] = [RESPONSE_KEY, CORRELATION_DATA]
-            .map(|name| properties.raw.is_empty().then(|| headers.take(name)).flatten());
+        let is_foreign = properties.raw.is_empty() && application.raw.is_empty();
+        let [key, correlation] = [
+            (RESPONSE_KEY, b'S', stored.reply_to),
+            (CORRELATION_DATA, b'x', stored.correlation_id),
+        ]
+        .map(|(name, tag, field)| {
+            headers.take_if(name, |it| is_foreign && field.is_none() && it.tag == tag)
+        });
         let response_address = key.map(|key| {
             let [exchange, key] = [message.raw_route().0, key.bytes].map(address::encode);
             format!("/exchanges/{exchange}/{key}")

@@ -191,8 +191,10 @@ impl Protocol for Connection {
             self.close_with(&failure);
             Step::Consumed
         });
-        if self.cx.usage.held > 0
-            && let Err(error) = self.cx.core.check_input_usage(self.cx.usage)
+        // Parked publishes stop the reading instead.
+        let usage = InputUsage { held: self.cx.usage.held - self.cx.parked_bytes, ..self.cx.usage };
+        if usage.held > 0
+            && let Err(error) = self.cx.core.check_input_usage(usage)
         {
             self.close_with(&Failure::connection(AmqpError::ResourceLimitExceeded, error.text));
             return Step::Consumed;
@@ -210,7 +212,11 @@ impl Protocol for Connection {
     }
 
     fn resume(&mut self) -> bool {
-        let Some(&link) = self.cx.unparked.first() else { return false };
+        let Some(&link) = self.cx.unparked.first() else {
+            // A commit follows the publishes that were sent before it.
+            let channel = self.cx.unparked_commits.pop_first();
+            return channel.map(|it| self.with_session(it, Session::start_commit)).is_some();
+        };
         match self
             .sessions
             .get_mut(&link.channel)
@@ -295,9 +301,7 @@ impl Protocol for Connection {
     fn unpark(&mut self) {
         self.cx.unparked.append(&mut self.cx.parked);
         self.awaits_parked = false;
-        for channel in std::mem::take(&mut self.cx.parked_commits) {
-            self.with_session(channel, Session::start_commit);
-        }
+        self.cx.unparked_commits.append(&mut self.cx.parked_commits);
     }
 
     fn reads_while_blocked(&self) -> bool {

@@ -64,8 +64,9 @@ pub(crate) struct Context {
     /// The links whose parked publishes wait for the broker, and those that may offer them again.
     pub(crate) parked: BTreeSet<LinkId>,
     pub(crate) unparked: BTreeSet<LinkId>,
-    /// The sessions whose next commit waits for the broker.
+    /// The same for the sessions whose next commit is parked.
     pub(crate) parked_commits: BTreeSet<u16>,
+    pub(crate) unparked_commits: BTreeSet<u16>,
     /// The size of the deliveries that wait for credit or for a session's window.
     pub(crate) withheld_bytes: u64,
     /// The links whose credit has changed in this batch of input.
@@ -94,6 +95,7 @@ impl Context {
             parked: BTreeSet::new(),
             unparked: BTreeSet::new(),
             parked_commits: BTreeSet::new(),
+            unparked_commits: BTreeSet::new(),
             withheld_bytes: 0,
             credited: BTreeSet::new(),
             link_count: 0,

@@ -32,6 +32,11 @@ pub(crate) struct Label {
 }
 
 impl Link {
+    pub(crate) fn has_partial_message(&self, transaction: u64) -> bool {
+        let Self::Sender(sender) = self else { return false };
+        sender.partial.as_ref().is_some_and(|it| it.0.transaction == Some(transaction))
+    }
+
     pub(crate) fn status(&self, handle: u32) -> Option<LinkStatus> {
         let (label, (delivery_count, credit, _)) = match self {
             Self::Sender(it) => (&it.label, (it.delivery_count, it.credit, false)),

@@ -288,6 +288,7 @@ impl Session {
     pub(crate) fn release(mut self, cx: &mut Context, is_closing: bool) {
         let mut unsettled: Vec<_> = self.unsettled.values().map(|held| held.message).collect();
         cx.parked_commits.remove(&self.channel);
+        cx.unparked_commits.remove(&self.channel);
         let commits = std::mem::take(&mut self.commits).into_iter().map(|commit| commit.0);
         for transaction in std::mem::take(&mut self.transactions).into_values().chain(commits) {
             unsettled.extend(transaction.abandon(cx));
@@ -322,8 +323,8 @@ impl Session {
     }
 
     pub(crate) fn unsettled_count(&self) -> usize {
-        self.unsettled.len()
-            + self.transactions.values().map(Transaction::settlement_count).sum::<usize>()
+        let transactions = self.transactions.values().chain(self.commits.iter().map(|it| &it.0));
+        self.unsettled.len() + transactions.map(Transaction::settlement_count).sum::<usize>()
     }
 
     pub(crate) fn status(&self) -> ChannelStatus {

@@ -7,6 +7,7 @@ use admin_api::moves::MoveStatus;
 use admin_api::shovels::{ExchangeQueue, Origin, Target};
 use metadata::objects::Name;
 use metadata::objects::binding::Destination;
+use metadata::objects::exchange::SCHEDULE_EXCHANGE;
 use metadata::objects::queue::Queue;
 use metadata::routes::content::NoContent;
 use metadata::routes::targets::RouteSet;
@@ -35,9 +36,11 @@ impl Routes {
             state.queue(vhost, model::set_aside::QUEUE).filter(|store| store.id != queue.id),
         );
         // The default exchange routes a message with its own key to any queue, and so does a replay.
+        // A scheduled message has its own exchange.
         let settings = state.effective_queue(queue);
         let mut is_unknown = settings.dead_letter_exchange.as_deref() == Some("")
             && settings.dead_letter_routing_key.is_none();
+        is_unknown |= queue.delayed_exchange.as_deref() == Some(SCHEDULE_EXCHANGE);
         for status in self.moves.iter().filter(|it| it.vhost == vhost && it.source == *queue.name) {
             is_unknown |= status.replay;
             targets.extend(status.destination.as_ref().and_then(|name| state.queue(vhost, name)));

@@ -92,7 +92,16 @@ impl<'a> Headers<'a> {
 
     #[inline]
     pub(super) fn take(&mut self, name: &str) -> Option<Field<'a>> {
-        self.entries.iter_mut().rfind(|entry| entry.0 == name.as_bytes())?.1.take()
+        self.take_if(name, |_| true)
+    }
+
+    #[inline]
+    pub(super) fn take_if(
+        &mut self,
+        name: &str,
+        test: impl FnOnce(&mut Field<'a>) -> bool,
+    ) -> Option<Field<'a>> {
+        self.entries.iter_mut().rfind(|entry| entry.0 == name.as_bytes())?.1.take_if(test)
     }
 
     /// Takes the header `name` if it equals `expected`. A client may have changed an integer's width.

@@ -149,6 +149,8 @@ pub(super) fn write(out: &mut Vec<u8>, saved: Section<'_>, stored: &Properties<'
 /// Writes stored text with the type of the field `index`, or null if that cannot hold it.
 fn write_text(out: &mut Vec<u8>, index: usize, text: &[u8]) {
     match index {
+        // Only as a binary does long correlation data come back.
+        5 if text.len() > 255 => write::bytes(out, code::BINARY, text),
         0 | 5 => match uuid_from_text(text) {
             Some(uuid) => write::fixed(out, code::UUID, &uuid),
             None => write::text(out, text),

@@ -51,7 +51,8 @@ fn bare_message() -> impl Strategy<Value = Vec<u8>> {
         }
         describe(section::PROPERTIES, Value::List(fields))
     });
-    let name = prop_oneof![text(), Just("x-a".into()), Just("CC".into()), Just("x-death".into())];
+    let special = &["x-a", "CC", "x-death", "x-correlation-id", "x-reply-to-topic"][..];
+    let name = prop_oneof![text(), prop::sample::select(special).prop_map(str::to_owned)];
     let application = vec((name.prop_map(Value::String), simple()), 0..6)
         .prop_map(|it| describe(section::APPLICATION, Value::Map(it.into_iter().collect())));
     let data =

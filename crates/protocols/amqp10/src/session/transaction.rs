@@ -117,8 +117,11 @@ impl Session {
                 Ok(())
             }
             Some((DISCHARGE, [id, fail])) => {
-                let transaction =
-                    self.transactions.remove(&transaction_id(id)).ok_or_else(unknown_id)?;
+                let id = transaction_id(id);
+                if self.links.values().any(|link| link.has_partial_message(id)) {
+                    self.fail_transaction(Some(id), "one of its messages is incomplete");
+                }
+                let transaction = self.transactions.remove(&id).ok_or_else(unknown_id)?;
                 if fail.as_bool() == Some(true) {
                     self.roll_back(cx, transaction);
                     cx.accept(self.channel, incoming.id);

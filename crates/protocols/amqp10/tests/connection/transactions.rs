@@ -43,11 +43,11 @@ fn a_commit_settles_only_after_its_publishes() {
 fn a_commit_that_must_wait_lets_receivers_continue() {
     let (mut it, id) = enlisted();
     it.is_short = true;
-    it.send(&discharge(&id, false)).expect("commit 1", "");
+    it.publish(2, true, &data(b"earlier")).send(&discharge(&id, false)).expect("commit 1", "");
     it.send(&credit(1, 1, 1, false)).deliver(8, "next").expect("grant 1", "#1 next");
     it.is_short = false;
     it.session.unpark();
-    it.send(&[]).expect("commit 1, Accept [7]", "3-3 accepted");
+    it.send(&[]).expect("publish earlier, commit 1, Accept [7]", "3-3 accepted");
 }
 
 #[test]
@@ -72,6 +72,10 @@ fn every_other_end_returns_the_deliveries() {
         it.expect("", "detach amqp:link:message-size-exceeded");
         it.send(&discharge(&id, false)).expect("Return [7]", rollback);
     }
+
+    let (mut it, id) = enlisted();
+    it.send(&transfer((0, 2), [false, true], list(0x34, [id.clone()]), b"part"));
+    it.send(&discharge(&id, false)).expect("Return [7]", rollback);
 
     enlisted().0.detach(2).expect("Return [7]", "detach");
 
