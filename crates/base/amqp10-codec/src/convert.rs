@@ -118,25 +118,18 @@ impl Converter {
         let annotations = saved(SAVED_ANNOTATIONS, section::ANNOTATIONS);
         let properties = saved(SAVED_PROPERTIES, section::PROPERTIES);
         let application = saved(SAVED_APPLICATION, section::APPLICATION);
-        // An MQTT request has these in headers. The response topic belongs to the exchange of the request.
         let is_foreign = properties.raw.is_empty() && application.raw.is_empty();
-        let [key, correlation] = [
-            (RESPONSE_KEY, b'S', stored.reply_to),
-            (CORRELATION_DATA, b'x', stored.correlation_id),
-        ]
-        .map(|(name, tag, field)| {
-            headers.take_if(name, |it| is_foreign && field.is_none() && it.tag == tag)
-        });
-        let response_address = key.map(|key| {
-            let [exchange, key] = [message.raw_route().0, key.bytes].map(address::encode);
-            format!("/exchanges/{exchange}/{key}")
-        });
+        let (address, correlation) = if is_foreign {
+            take_mqtt_request(&mut headers, &stored, message)
+        } else {
+            (None, None)
+        };
         let stored = Properties {
-            reply_to: stored.reply_to.or(response_address.as_deref().map(str::as_bytes)),
-            correlation_id: stored.correlation_id.or(correlation.map(|it| it.bytes)),
+            reply_to: stored.reply_to.or(address.as_deref().map(str::as_bytes)),
+            correlation_id: stored.correlation_id.or(correlation),
             ..stored
         };
-        let failures = headers.take(headers::DELIVERY_COUNT).filter(|_| redelivered);
+        let failures = redelivered.then(|| headers.take(headers::DELIVERY_COUNT)).flatten();
         write_header(out, &stored, redelivered, failures.and_then(|it| it.as_integer()));
         // These come last, but have the first choice among the headers.
         self.buffer.clear();
@@ -156,6 +149,23 @@ impl Converter {
             buffer.shrink_to(KEPT_BYTES);
         }
     }
+}
+
+/// Takes the reply address and the correlation data that an MQTT request has in headers. Its response
+/// topic belongs to the exchange of the request.
+fn take_mqtt_request<'a>(
+    headers: &mut Headers<'a>,
+    stored: &Properties<'_>,
+    message: &Message,
+) -> (Option<String>, Option<&'a [u8]>) {
+    let key = headers.take_if(RESPONSE_KEY, |it| stored.reply_to.is_none() && it.tag == b'S');
+    let address = key.map(|key| {
+        let [exchange, key] = [message.raw_route().0, key.bytes].map(address::encode);
+        format!("/exchanges/{exchange}/{key}")
+    });
+    let data =
+        headers.take_if(CORRELATION_DATA, |it| stored.correlation_id.is_none() && it.tag == b'x');
+    (address, data.map(|it| it.bytes))
 }
 
 /// Any publisher can set the type, so the body may be anything else, or try to add properties.

@@ -7,6 +7,8 @@
 //!  array      code · size · count · code of the elements · their data
 //! ```
 
+#![expect(clippy::inline_always, reason = "a call costs more than reading a value")]
+
 /// The deepest nesting of lists, maps, arrays and described values.
 pub const MAX_DEPTH: usize = 64;
 /// An input may have this many more elements without data, such as nulls in an array, than it has bytes.
@@ -45,10 +47,10 @@ pub enum DecodeError {
 /// A value that has been validated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Value<'a> {
-    code: u8,
-    /// What follows the code and the size.
-    data: &'a [u8],
     raw: &'a [u8],
+    code: u8,
+    /// The length of the code and the size.
+    data_offset: u8,
 }
 
 /// The identity of a described type.
@@ -71,60 +73,90 @@ impl Descriptor<'_> {
     }
 }
 
-#[inline]
-fn take<'a>(input: &mut &'a [u8], length: usize) -> Result<&'a [u8], DecodeError> {
-    input.split_off(..length).ok_or(DecodeError::Size)
-}
-
 /// Takes a size or a count of a value with this `code`.
-#[inline]
-fn take_length(input: &mut &[u8], code: u8) -> Result<usize, DecodeError> {
-    let bytes = take(input, if code & 0x10 == 0 { 1 } else { 4 })?;
-    Ok(bytes.iter().fold(0, |length, byte| length << 8 | usize::from(*byte)))
+#[inline(always)]
+fn take_length(input: &mut &[u8], code: u8) -> Option<usize> {
+    if code & 0x10 == 0 {
+        return input.split_off_first().map(|length| usize::from(*length));
+    }
+    let length;
+    (length, *input) = input.split_first_chunk()?;
+    Some(u32::from_be_bytes(*length) as usize)
 }
 
-#[inline]
-fn take_data<'a>(input: &mut &'a [u8], code: u8) -> Result<&'a [u8], DecodeError> {
-    let length = match code {
-        0x40..=0x45 => 0,
-        0x50..=0x56 => 1,
-        0x60 | 0x61 => 2,
-        0x70..=0x74 => 4,
-        0x80..=0x84 => 8,
-        0x94 | 0x98 => 16,
-        0xa0 | 0xa1 | 0xa3 | 0xb0 | 0xb1 | 0xb3 | 0xc0 | 0xc1 | 0xd0 | 0xd1 | 0xe0 | 0xf0 => {
-            take_length(input, code)?
-        }
-        _ => return Err(DecodeError::UnknownCode(code)),
+/// Takes a value with this `code`, of which `input` has `code_bytes`. Does not validate its content.
+#[inline(always)]
+fn take_plain<'a>(input: &mut &'a [u8], code: u8, code_bytes: u8) -> Option<Value<'a>> {
+    let (data_offset, length) = if code < 0xa0 {
+        (code_bytes, 1 << (code >> 4) >> 5)
+    } else {
+        let length = take_length(&mut input.get(code_bytes.into()..)?, code)?;
+        (code_bytes + if code & 0x10 == 0 { 1 } else { 4 }, length)
     };
-    take(input, length)
+    Some(Value { raw: input.split_off(..usize::from(data_offset) + length)?, code, data_offset })
 }
 
-/// Takes any descriptors and the code after them. The specification reserves descriptors of other types.
-#[inline]
+/// Takes any descriptors and the code after them, and returns that with their number.
+#[inline(always)]
 fn take_constructor(input: &mut &[u8]) -> Result<(u8, usize), DecodeError> {
+    match **input {
+        [code @ 1..=255, ref rest @ ..] => {
+            *input = rest;
+            Ok((code, 0))
+        }
+        [code::DESCRIBED, 0x53, _, code @ 1..=255, ref rest @ ..] => {
+            *input = rest;
+            Ok((code, 1))
+        }
+        _ => take_rare_constructor(input),
+    }
+}
+
+#[cold]
+fn take_rare_constructor(input: &mut &[u8]) -> Result<(u8, usize), DecodeError> {
     for descriptors in 0..MAX_DEPTH {
-        match take(input, 1)?[0] {
-            code::DESCRIBED => match take(input, 1)?[0] {
-                code @ (0x44 | 0x53 | 0x80) => _ = take_data(input, code)?,
-                code @ (0xa3 | 0xb3) if take_data(input, code)?.len() <= 255 => {}
-                _ => return Err(DecodeError::Invalid("descriptor")),
-            },
+        match *input.split_off_first().ok_or(DecodeError::Size)? {
+            code::DESCRIBED => {
+                let code = *input.first().ok_or(DecodeError::Size)?;
+                // The specification reserves descriptors of other types.
+                take_plain(input, code, 1)
+                    .filter(|it| {
+                        matches!(code, 0x44 | 0x53 | 0x80 | 0xa3 | 0xb3) && it.data().len() <= 255
+                    })
+                    .ok_or(DecodeError::Invalid("descriptor"))?;
+            }
             code => return Ok((code, descriptors)),
         }
     }
     Err(DecodeError::TooDeep)
 }
 
-/// Validates the data of a value. The recursion ends after `depth` levels.
-#[inline]
-fn validate(code: u8, data: &[u8], depth: usize, elements: &mut usize) -> Result<(), DecodeError> {
+/// Takes and validates the data of a value. The recursion ends after `depth` levels.
+#[inline(always)]
+fn validate(
+    input: &mut &[u8],
+    code: u8,
+    depth: usize,
+    elements: &mut usize,
+) -> Result<(), DecodeError> {
+    let mut take_data = || take_plain(input, code, 0).map(Value::data).ok_or(DecodeError::Size);
     match code {
-        0xa1 | 0xa3 | 0xb1 | 0xb3 if !data.is_ascii() && str::from_utf8(data).is_err() => {
-            Err(DecodeError::Text)
+        0x40..=0x45 => Ok(()),
+        0x50..=0x56 | 0x60 | 0x61 | 0x70..=0x74 | 0x80..=0x84 | 0x94 | 0x98 | 0xa0 | 0xb0 => {
+            take_data().map(drop)
         }
-        0xc0.. => validate_members(code, data, depth, elements),
-        _ => Ok(()),
+        0xa1 | 0xa3 | 0xb1 | 0xb3 => {
+            let text = take_data()?;
+            if text.is_ascii() || str::from_utf8(text).is_ok() {
+                Ok(())
+            } else {
+                Err(DecodeError::Text)
+            }
+        }
+        0xc0 | 0xc1 | 0xd0 | 0xd1 | 0xe0 | 0xf0 => {
+            validate_members(code, take_data()?, depth, elements)
+        }
+        _ => Err(DecodeError::UnknownCode(code)),
     }
 }
 
@@ -134,7 +166,7 @@ fn validate_members(
     depth: usize,
     elements: &mut usize,
 ) -> Result<(), DecodeError> {
-    let count = take_length(&mut data, code)?;
+    let count = take_length(&mut data, code).ok_or(DecodeError::Size)?;
     *elements = elements.checked_sub(count).ok_or(DecodeError::Size)?;
     // Some clients omit the constructor of an empty array.
     let shared = if code >= 0xe0 && (count > 0 || !data.is_empty()) {
@@ -145,22 +177,28 @@ fn validate_members(
     // Elements without data cost the client nothing, so only one is visited.
     let visited = if matches!(shared, Some((0x40..=0x45, _))) { count.min(1) } else { count };
     for _ in 0..visited {
-        let (code, descriptors) = shared.map_or_else(|| take_constructor(&mut data), Ok)?;
+        let (code, descriptors) = match shared {
+            Some(constructor) => constructor,
+            None => take_constructor(&mut data)?,
+        };
         let depth = depth.checked_sub(1 + descriptors).ok_or(DecodeError::TooDeep)?;
-        validate(code, take_data(&mut data, code)?, depth, elements)?;
+        validate(&mut data, code, depth, elements)?;
     }
     let has_unpaired_key = code & 0x0f == 1 && count % 2 == 1;
     if data.is_empty() && !has_unpaired_key { Ok(()) } else { Err(DecodeError::Size) }
 }
 
 impl<'a> Value<'a> {
-    pub const NULL: Self = Self { code: code::NULL, data: &[], raw: &[code::NULL] };
+    pub const NULL: Self = Self { raw: &[code::NULL], code: code::NULL, data_offset: 1 };
 
     /// Takes one value from the front of `input`, in time that is linear in its size.
-    #[inline]
+    #[inline(always)]
     pub fn take(input: &mut &'a [u8]) -> Result<Self, DecodeError> {
-        let (value, code, data, descriptors) = Self::split(input)?;
-        validate(code, data, MAX_DEPTH - descriptors, &mut (data.len() + SPARE_ELEMENTS))?;
+        let mut rest = *input;
+        let (code, descriptors) = take_constructor(&mut rest)?;
+        let value = Self::split(input).ok_or(DecodeError::Size)?;
+        let mut elements = value.raw.len() + SPARE_ELEMENTS;
+        validate(&mut rest, code, MAX_DEPTH - descriptors, &mut elements)?;
         Ok(value)
     }
 
@@ -170,19 +208,16 @@ impl<'a> Value<'a> {
         if input.is_empty() { Ok(value) } else { Err(DecodeError::Size) }
     }
 
-    /// Takes a value without validating its content. Also returns the code and the data behind its
-    /// descriptors, and their number.
-    #[inline]
-    fn split(input: &mut &'a [u8]) -> Result<(Self, u8, &'a [u8], usize), DecodeError> {
-        let start = *input;
-        let (code, descriptors) = take_constructor(input)?;
-        let data = take_data(input, code)?;
-        let raw = &start[..start.len() - input.len()];
-        let value = match descriptors {
-            0 => Self { code, data, raw },
-            _ => Self { code: code::DESCRIBED, data: &raw[1..], raw },
-        };
-        Ok((value, code, data, descriptors))
+    /// Takes a value without validating it.
+    #[inline(always)]
+    fn split(input: &mut &'a [u8]) -> Option<Self> {
+        let (start, code) = (*input, *input.first()?);
+        if code != code::DESCRIBED {
+            return take_plain(input, code, 1);
+        }
+        let (inner, _) = take_constructor(input).ok()?;
+        take_plain(input, inner, 0)?;
+        Some(Self { raw: &start[..start.len() - input.len()], code, data_offset: 1 })
     }
 
     /// The type. Strings, lists and other types of variable width have the code of their widest form.
@@ -204,7 +239,7 @@ impl<'a> Value<'a> {
     /// The encoding without the code and the size.
     #[inline]
     pub fn data(self) -> &'a [u8] {
-        self.data
+        self.raw.get(self.data_offset.into()..).unwrap_or_default()
     }
 
     #[inline]
@@ -216,7 +251,7 @@ impl<'a> Value<'a> {
     pub fn as_bool(self) -> Option<bool> {
         match self.code {
             0x41 | 0x42 => Some(self.code == 0x41),
-            0x56 => Some(self.data != [0]),
+            0x56 => Some(self.data() != [0]),
             _ => None,
         }
     }
@@ -225,13 +260,13 @@ impl<'a> Value<'a> {
     #[inline]
     pub fn as_unsigned(self) -> Option<u64> {
         matches!(self.code, 0x43 | 0x44 | 0x50 | 0x52 | 0x53 | 0x60 | 0x70 | 0x80)
-            .then(|| self.data.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)))
+            .then(|| self.data().iter().fold(0, |number, byte| number << 8 | u64::from(*byte)))
     }
 
     /// An integer of any width, or the milliseconds of a timestamp.
     #[inline]
     pub fn as_integer(self) -> Option<i64> {
-        match (self.code, self.data.split_first()) {
+        match (self.code, self.data().split_first()) {
             (0x51 | 0x54 | 0x55 | 0x61 | 0x71 | 0x81 | code::TIMESTAMP, Some((first, rest))) => {
                 let first = i64::from(first.cast_signed());
                 Some(rest.iter().fold(first, |number, byte| number << 8 | i64::from(*byte)))
@@ -243,33 +278,33 @@ impl<'a> Value<'a> {
     /// The content of a binary, a string or a symbol.
     #[inline]
     pub fn as_bytes(self) -> Option<&'a [u8]> {
-        matches!(self.code, 0xa0..0xc0).then_some(self.data)
+        matches!(self.code, 0xa0..0xc0).then_some(self.data())
     }
 
     /// The content of a string or a symbol, which is UTF-8.
     #[inline]
     pub fn as_text(self) -> Option<&'a [u8]> {
-        matches!(self.code(), code::STRING | code::SYMBOL).then_some(self.data)
+        matches!(self.code(), code::STRING | code::SYMBOL).then_some(self.data())
     }
 
     pub fn as_str(self) -> Option<&'a str> {
         str::from_utf8(self.as_text()?).ok()
     }
 
-    #[inline]
+    #[inline(always)]
     pub fn as_described(self) -> Option<(Descriptor<'a>, Self)> {
-        let mut rest = (self.code == code::DESCRIBED).then_some(self.data)?;
-        let descriptor = Self::split(&mut rest).ok()?.0;
+        let mut rest = (self.code == code::DESCRIBED).then_some(self.data())?;
+        let descriptor = Self::split(&mut rest)?;
         let descriptor =
-            descriptor.as_unsigned().map_or(Descriptor::Name(descriptor.data), Descriptor::Code);
-        Some((descriptor, Self::split(&mut rest).ok()?.0))
+            descriptor.as_unsigned().map_or(Descriptor::Name(descriptor.data()), Descriptor::Code);
+        Some((descriptor, Self::split(&mut rest)?))
     }
 
     /// The members of a list or an array, or the keys and values of a map in turn. Other values have
     /// none. The elements of an array lose their descriptor.
-    #[inline]
+    #[inline(always)]
     pub fn items(self) -> Items<'a> {
-        let mut rest = self.data;
+        let mut rest = self.data();
         let count =
             if self.code >= 0xc0 { take_length(&mut rest, self.code).unwrap_or(0) } else { 0 };
         let shared = (self.code >= 0xe0).then(|| take_constructor(&mut rest).ok()).flatten();
@@ -277,13 +312,21 @@ impl<'a> Value<'a> {
     }
 
     /// The entries of a map. Other values have none.
-    #[inline]
-    pub fn entries(self) -> impl Iterator<Item = (Self, Self)> {
-        let mut items = if self.code() == code::MAP { self.items() } else { Self::NULL.items() };
-        std::iter::from_fn(move || items.next().zip(items.next()))
+    #[inline(always)]
+    pub fn entries(self) -> Entries<'a> {
+        Entries(self.members(code::MAP))
+    }
+
+    /// The encoded members, if the value is a list or a map with this `code`.
+    #[inline(always)]
+    fn members(self, code: u8) -> &'a [u8] {
+        let mut rest = if self.code | 0x10 == code { self.data() } else { &[] };
+        take_length(&mut rest, self.code);
+        rest
     }
 
     /// The value of the entry whose key is this string or symbol, or null.
+    #[inline]
     #[must_use]
     pub fn get(self, name: &str) -> Self {
         let entry = self.entries().find(|(key, _)| key.as_text() == Some(name.as_bytes()));
@@ -291,10 +334,15 @@ impl<'a> Value<'a> {
     }
 
     /// The first members of a list, and null for those that it omits.
-    #[inline]
+    #[inline(always)]
     pub fn fields<const N: usize>(self) -> [Self; N] {
-        let mut items = if self.code() == code::LIST { self.items() } else { Self::NULL.items() };
-        std::array::from_fn(|_| items.next().unwrap_or(Self::NULL))
+        let mut fields = [Self::NULL; N];
+        let mut rest = self.members(code::LIST);
+        for field in &mut fields {
+            let Some(item) = Self::split(&mut rest) else { break };
+            *field = item;
+        }
+        fields
     }
 
     /// Like [`Self::fields`], for a described list.
@@ -314,14 +362,25 @@ pub struct Items<'a> {
 impl<'a> Iterator for Items<'a> {
     type Item = Value<'a>;
 
-    #[inline]
+    #[inline(always)]
     fn next(&mut self) -> Option<Value<'a>> {
         self.count = self.count.checked_sub(1)?;
         match self.shared_code {
-            Some(code) => {
-                take_data(&mut self.rest, code).ok().map(|data| Value { code, data, raw: data })
-            }
-            None => Some(Value::split(&mut self.rest).ok()?.0),
+            Some(code) => take_plain(&mut self.rest, code, 0),
+            None => Value::split(&mut self.rest),
         }
+    }
+}
+
+/// See [`Value::entries`].
+#[derive(Debug, Clone)]
+pub struct Entries<'a>(&'a [u8]);
+
+impl<'a> Iterator for Entries<'a> {
+    type Item = (Value<'a>, Value<'a>);
+
+    #[inline(always)]
+    fn next(&mut self) -> Option<Self::Item> {
+        Some((Value::split(&mut self.0)?, Value::split(&mut self.0)?))
     }
 }

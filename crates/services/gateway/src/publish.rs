@@ -316,6 +316,7 @@ impl Gateway {
         }
         let key = message.routing_key();
         if publish.options.as_ref().is_some_and(|it| it.requires_queue)
+            && (targets.is_empty() || !extra_keys.is_empty())
             && state.queue(vhost, key).is_none_or(|queue| queue.is_internal())
         {
             return Err(Error::not_found(format!("no queue '{key}' in vhost '{vhost}'")));

@@ -86,8 +86,11 @@ pub(super) struct Headers<'a> {
 impl<'a> Headers<'a> {
     #[inline]
     pub(super) fn new(headers: &'a [u8]) -> Self {
-        let entries = table::entries(headers).map(|(name, field)| (name, Some(field))).collect();
-        Self { entries, next: 0, index: None }
+        let mut this = Self { entries: SmallVec::new(), next: 0, index: None };
+        for (name, field) in table::entries(headers) {
+            this.entries.push((name, Some(field)));
+        }
+        this
     }
 
     #[inline]

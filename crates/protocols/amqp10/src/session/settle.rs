@@ -4,9 +4,10 @@ use amqp10_codec::frame::Disposition;
 use client_api::request::{Outcome, Request};
 use model::job::Note;
 
+use super::transaction::unknown_id;
 use super::{Held, Session};
 use crate::context::{Context, Pending};
-use crate::failure::Failure;
+use crate::failure::{Failure, Scope};
 use crate::outcome::{Verdict, split_state};
 
 impl Session {
@@ -28,19 +29,23 @@ impl Session {
         } else {
             [Some(first..=u32::MAX), Some(0..=last)]
         };
+        if transaction.is_some_and(|id| !self.transactions.contains_key(&id)) {
+            return Err(Failure { scope: Scope::Session, ..unknown_id() });
+        }
+        // Settling needs the session, but not this map.
+        let mut unsettled = std::mem::take(&mut self.unsettled);
         for range in ranges.into_iter().flatten() {
-            while let Some((id, held)) =
-                { self.unsettled.extract_if(range.clone(), |_, _| true).next() }
-            {
+            for (id, held) in unsettled.extract_if(range, |_, _| true) {
                 match (transaction, &verdict) {
                     (Some(transaction), Some(verdict)) => {
-                        self.enlist_settlement(transaction, id, held, verdict.clone(), settled)?;
+                        self.enlist_settlement(transaction, id, held, verdict.clone(), settled);
                     }
                     (None, Some(verdict)) => self.settle(cx, held, verdict),
                     (_, None) => self.settle_by_default(cx, held),
                 }
             }
         }
+        self.unsettled = unsettled;
         if !settled && transaction.is_none() {
             cx.send_disposition(self.channel, false, (first, last), state);
         }

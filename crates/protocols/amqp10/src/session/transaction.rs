@@ -77,7 +77,7 @@ impl Transaction {
     }
 }
 
-fn unknown_id() -> Failure {
+pub(super) fn unknown_id() -> Failure {
     Failure::link(TransactionError::UnknownId, "this session has no open transaction with that ID")
 }
 
@@ -172,13 +172,10 @@ impl Session {
         held: Held,
         verdict: Verdict,
         is_settled: bool,
-    ) -> Result<(), Failure> {
-        let Some(transaction) = self.transactions.get_mut(&transaction) else {
-            self.unsettled.insert(id, held);
-            return Err(Failure { scope: Scope::Session, ..unknown_id() });
-        };
-        transaction.settlements.push(Settlement { id, held, verdict, is_settled });
-        Ok(())
+    ) {
+        if let Some(transaction) = self.transactions.get_mut(&transaction) {
+            transaction.settlements.push(Settlement { id, held, verdict, is_settled });
+        }
     }
 
     /// Offers the oldest commit to the broker, if there is one.
