@@ -30,8 +30,9 @@ impl MessageSelector {
         let Properties { message_id, correlation_id, headers, .. } = *properties;
         // A UUID of AMQP 1.0 is stored as a URN, but applications print it without the prefix.
         let is = |value: Option<&[u8]>, text: &str| {
-            let prefix = value.and_then(|value| value.strip_suffix(text.as_bytes()));
-            matches!(prefix, Some(b"" | b"urn:uuid:"))
+            let uuid = value.and_then(|value| value.strip_prefix(b"urn:uuid:"));
+            value == Some(text.as_bytes())
+                || uuid.is_some_and(|it| it.eq_ignore_ascii_case(text.as_bytes()))
         };
         let has_term = |term: &str| {
             let header = self.header.as_deref();

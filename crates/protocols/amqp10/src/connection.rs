@@ -342,6 +342,7 @@ impl Protocol for Connection {
     }
 
     fn handle_disconnect(&mut self) {
+        self.cx.usage.replace(std::mem::take(&mut self.partial_bytes), 0);
         self.release_sessions();
         self.stage = Stage::Closed;
     }

@@ -247,7 +247,12 @@ impl Session {
                 return self.send_flow(cx, Some(handle));
             }
             Event::ConsumerRevoked { .. } => return receiver.is_closing = true,
-            Event::ConsumerTimedOut { ref error, .. } => Failure::from(error),
+            Event::ConsumerTimedOut { .. } => Failure::link(
+                AmqpError::PreconditionFailed,
+                format!(
+                    "a delivery from queue '{queue}' was not settled in time; raise its consumer timeout"
+                ),
+            ),
             Event::ConsumerCancelled { reason: CancelReason::QueueDeleted, .. } => {
                 Failure::link(AmqpError::ResourceDeleted, format!("queue '{queue}' was deleted"))
             }

@@ -137,9 +137,10 @@ impl Session {
             .map_err(|error| Failure::link(AmqpError::InvalidField, error.to_string()))?
             .filter(|delay| *delay > 0);
         let (message, claims_other_user) = convert(cx, address, &sections, delay)?;
-        let requires_queue = matches!(sender.target, Target::Fixed(_)) && address.queue().is_some();
         // The outcome of a message in a transaction cannot say that it was unroutable.
         let requires_route = incoming.transaction.is_some() && address.form != Form::Topic;
+        let requires_queue = address.queue().is_some()
+            && (requires_route || matches!(sender.target, Target::Fixed(_)));
         let options = (requires_queue || requires_route || delay.is_some()).then(|| {
             Box::new(PublishOptions {
                 requires_queue,
@@ -266,9 +267,12 @@ impl Session {
         };
         failure.condition = ends_link.clone().map_or(failure.condition, Into::into);
         let id = origin.confirm.and_then(|number| self.take_unconfirmed(cx, number));
-        match id.filter(|_| ends_link.is_none()) {
-            Some(id) => self.reject(cx, id, &failure),
-            None => self.detach(cx, handle, &failure),
+        // As in RabbitMQ, a forged user gets no outcome.
+        if let Some(id) = id.filter(|_| ends_link != Some(AmqpError::UnauthorizedAccess)) {
+            self.reject(cx, id, &failure);
+        }
+        if id.is_none() || ends_link.is_some() {
+            self.detach(cx, handle, &failure);
         }
         Ok(())
     }

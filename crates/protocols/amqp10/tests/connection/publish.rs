@@ -74,7 +74,7 @@ fn a_refused_publish_ends_no_more_than_it_must() {
     for (code, message, expected) in [
         (406, data(b"m"), "0-0 rejected amqp:precondition-failed"),
         (406, forged, "detach amqp:unauthorized-access"),
-        (404, data(b"m"), "detach amqp:resource-deleted"),
+        (404, data(b"m"), "0-0 rejected amqp:resource-deleted, detach amqp:resource-deleted"),
         (403, data(b"m"), "end amqp:unauthorized-access"),
     ] {
         let mut it = Harness::linked();
