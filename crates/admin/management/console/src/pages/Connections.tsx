@@ -158,7 +158,7 @@ function Links({ url }: { url: string }) {
   return (
     <Loaded from={useResource<LinkSession[]>(url)}>
       {(sessions) => (
-        <DataTable
+        <DataTable<ReturnType<typeof rowsOf>[number]>
           label="links"
           rows={sessions.flatMap(rowsOf)}
           columns={[
