@@ -72,7 +72,7 @@ pub fn finish(out: &mut [u8], more: usize) {
     out[..4].copy_from_slice(&size.to_be_bytes());
 }
 
-/// What a frame asks for.
+/// The type of the body of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Performative<'a> {
     Flow(Flow),

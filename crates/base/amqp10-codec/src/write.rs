@@ -46,7 +46,7 @@ pub fn optional<T>(out: &mut Vec<u8>, value: Option<T>, write: impl FnOnce(&mut 
     }
 }
 
-/// What precedes the `length` bytes of a binary, a string or a symbol.
+/// The prefix of a binary, a string or a symbol of `length` bytes.
 #[inline]
 pub fn prefix(out: &mut Vec<u8>, code: u8, length: usize) {
     match u8::try_from(length) {

@@ -17,7 +17,7 @@ pub(crate) struct Address {
     pub(crate) form: Form,
 }
 
-/// What the form of an address implies.
+/// The behaviour that the form of an address selects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Form {
     Plain,

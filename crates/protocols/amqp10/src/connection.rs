@@ -20,7 +20,7 @@ use crate::failure::{Failure, Scope};
 use crate::session::Session;
 use crate::{Config, PROTOCOL};
 
-/// What the connection expects next.
+/// The next step of the handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     SaslHeader,

@@ -1,4 +1,4 @@
-//! What the sessions of a connection share: its output, its requests and its memory.
+//! The output, requests and memory that the sessions of a connection share.
 
 use std::collections::{BTreeSet, VecDeque};
 

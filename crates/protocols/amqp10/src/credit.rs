@@ -12,7 +12,7 @@
 //!     └────── no grant remains ─────────┘  └──── no grant remains: the credit is used up
 //! ```
 
-/// What the link must do next.
+/// The next action of the link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
     Grant(u32),

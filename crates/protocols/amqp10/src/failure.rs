@@ -7,7 +7,7 @@ use model::refusal::{RefusalKind, code, is_channel_error};
 /// Keeps an error within the smallest frame that a client may ask for.
 const MAX_DESCRIPTION_BYTES: usize = 400;
 
-/// What an error ends. A message that is refused ends its link only if the client has settled it.
+/// The extent of an error. A refused message ends its link only if the client has settled it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Scope {
     Link,

@@ -48,7 +48,7 @@ impl Link {
     }
 }
 
-/// What the messages of a [`Sender`] are for.
+/// The destination of the messages of a [`Sender`].
 #[derive(Debug)]
 pub(crate) enum Target {
     Fixed(Address),
@@ -78,7 +78,7 @@ pub(crate) struct Sender {
     pub(crate) parked: VecDeque<(Origin, Publish)>,
 }
 
-/// What the frames of a transfer say about its message.
+/// The fields of a transfer that describe its message.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Incoming {
     pub(crate) id: u32,

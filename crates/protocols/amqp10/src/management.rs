@@ -18,7 +18,7 @@ use crate::terminus::to_table;
 
 pub(crate) const ADDRESS: &str = "/management";
 
-/// What the response to a request needs to know of it.
+/// The parts of a request that its response repeats.
 #[derive(Debug)]
 pub(crate) struct Call {
     /// The encoded `message-id`.

@@ -1,4 +1,4 @@
-//! What a client's delivery state means for its queue.
+//! Translates a client's delivery state into a settlement for its queue.
 
 use amqp10_codec::sections::requested_delay;
 use amqp10_codec::value::Value;

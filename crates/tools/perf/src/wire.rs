@@ -1,4 +1,4 @@
-//! What publishers and consumers need of a protocol.
+//! The operations that publishers and consumers need of a protocol.
 
 mod amqp;
 mod amqp10;
@@ -20,7 +20,7 @@ const HEADERS: [(&str, &str); 3] = [
     ("traceparent", "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"),
 ];
 
-/// What a broker tells a publisher.
+/// An event that a broker sends to a publisher.
 #[derive(Debug)]
 pub(crate) enum Notice {
     /// Delivery tags count from 1.

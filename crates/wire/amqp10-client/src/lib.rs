@@ -31,7 +31,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Room for the header and the performative of a transfer.
 const TRANSFER_BYTES: usize = 64;
 
-/// What the broker has sent.
+/// A frame from the broker.
 #[derive(Debug)]
 pub enum Event {
     /// The state of the link, which [`Client::credit`] already reflects.

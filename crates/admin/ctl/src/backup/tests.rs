@@ -79,11 +79,10 @@ fn declare_queue(name: &str, dead_letter_exchange: Option<&str>) -> Command {
     })
 }
 
-/// The delayed exchange `later`, bound to the queue `target`.
-fn delayed_state(target_dead_letter_exchange: Option<&str>) -> State {
-    let exchange = Command::DeclareExchange(DeclareExchange {
+fn declare_delayed_exchange(name: &str) -> Command {
+    Command::DeclareExchange(DeclareExchange {
         vhost: "/".into(),
-        name: "later".into(),
+        name: name.into(),
         kind: "x-delayed-message".into(),
         durable: true,
         auto_delete: false,
@@ -91,7 +90,12 @@ fn delayed_state(target_dead_letter_exchange: Option<&str>) -> State {
         arguments: table(Some(("x-delayed-type", "fanout"))),
         user: "guest".into(),
         members: InitialMembers::default(),
-    });
+    })
+}
+
+/// The delayed exchange `later`, bound to the queue `target`.
+fn delayed_state(target_dead_letter_exchange: Option<&str>) -> State {
+    let exchange = declare_delayed_exchange("later");
     let binding = Command::Bind(Binding {
         vhost: "/".into(),
         source: "later".into(),
@@ -221,6 +225,15 @@ fn delay_queue_is_read_between_its_sources_and_its_targets() {
     assert_eq!(backup_order(&state), ["source", DELAY_QUEUE, "target"]);
     let targets = find_targets(&state, state.delay_queue("/", "later").unwrap());
     assert_eq!(targets.iter().map(|queue| &*queue.name).collect::<Vec<_>>(), ["target"]);
+}
+
+#[test]
+fn scheduled_messages_are_read_before_queues_that_have_no_binding() {
+    let mut state = empty_state();
+    let exchange = declare_delayed_exchange("amq.scheduled");
+    apply(&mut state, [declare_queue("a", None), exchange, declare_queue("z", None)]);
+    let first = &backup_order(&state)[0];
+    assert_eq!(**first, *state.delay_queue("/", "amq.scheduled").unwrap().name);
 }
 
 #[test]

@@ -33,7 +33,7 @@ const MAX_CONNECTION_LINKS: usize = 16_384;
 const MAX_NAME_BYTES: usize = 1024;
 const DIRECT_REPLY_QUEUE: &str = "amq.rabbitmq.reply-to";
 
-/// What the link will be.
+/// The kind of link that a successful attach creates.
 #[derive(Debug)]
 enum Goal {
     Sender(Target),

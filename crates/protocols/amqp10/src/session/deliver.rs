@@ -27,7 +27,7 @@ pub(super) struct Outgoing {
     pub(super) handle: u32,
     transfer: Transfer<'static>,
     delivery: Delivery,
-    /// What remains of the sections before the body, and of the body.
+    /// The unsent bytes of the sections before the body, and of the body.
     head: Bytes,
     body: Bytes,
 }

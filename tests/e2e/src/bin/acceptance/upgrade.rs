@@ -3,6 +3,8 @@
 //! `OLD_BIN` names the broker of the old release.
 
 use std::fs;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
 use std::path::Path;
 
 use e2e::client::topology::DURABLE;
@@ -193,6 +195,7 @@ impl Upgrade {
             leveretctl(&cluster.api(0), &["doctor"]).stdout.contains("enable_feature_flag all")
         };
         assert!(is_reported(&self.cluster), "doctor does not report the unfinalised upgrade");
+        assert!(!speaks_amqp10(&self.cluster), "an older node could still return");
         self.is_final = true;
         self.without_errors(0, |this| {
             this.runbook.run("Finalise the upgrade");
@@ -201,6 +204,7 @@ impl Upgrade {
             }
         });
         until("doctor sees that the upgrade is final", || !is_reported(&self.cluster));
+        assert!(speaks_amqp10(&self.cluster));
         self.exercise();
         // Each node must read back what it has stored in the new formats.
         for node in 0..3 {
@@ -228,6 +232,15 @@ impl Upgrade {
         self.cluster.await_formed();
         self.exercise();
     }
+}
+
+fn speaks_amqp10(cluster: &Cluster) -> bool {
+    const HEADER: [u8; 8] = *b"AMQP\x03\x01\0\0";
+    let mut socket = TcpStream::connect(cluster.amqp(0)).expect("connect");
+    socket.write_all(&HEADER).expect("send the protocol header");
+    let mut reply = [0; 8];
+    socket.read_exact(&mut reply).expect("read the protocol header");
+    reply == HEADER
 }
 
 /// Stores one message in each kind of queue that [`start_load`] leaves out.
