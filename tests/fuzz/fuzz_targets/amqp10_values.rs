@@ -9,10 +9,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let Ok(value) = Value::take(&mut &*input) else { return };
     assert!(visit(value, 0) <= 2 * input.len() + 1025, "the elements are not bounded by the size");
     drop(serde_amqp::from_slice::<serde_amqp::Value>(value.raw()));
-    // The broker repeats most of a client's `attach`.
-    if let Ok(performative) = serde_amqp::from_slice::<Performative>(value.raw()) {
-        serde_amqp::to_vec(&performative).expect("what was decoded can be encoded");
-    }
+    drop(serde_amqp::from_slice::<Performative>(value.raw()));
 });
 
 /// Returns the number of values.

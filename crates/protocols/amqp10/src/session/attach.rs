@@ -1,6 +1,8 @@
 //! Attaches links, which can take several requests: to declare and bind a queue, and then to consume it
 //! or to check the target.
 
+mod answer;
+
 use std::collections::VecDeque;
 
 use amq_protocol_types::FieldTable;
@@ -11,14 +13,12 @@ use client_api::request::{
     Reply, Request,
 };
 use client_api::status::ConsumerStatus;
-use fe2o3_amqp_types::definitions::{
-    AmqpError, ReceiverSettleMode, Role, SenderSettleMode, SessionError,
-};
+use fe2o3_amqp_types::definitions::{AmqpError, Role, SenderSettleMode, SessionError};
 use fe2o3_amqp_types::messaging::TargetArchetype;
 use fe2o3_amqp_types::performatives::Attach;
-use fe2o3_amqp_types::transaction::{Coordinator, TxnCapability};
 use model::refusal::code;
 
+use self::answer::OwnEnd;
 use super::{MAX_LINKS, Session};
 use crate::address::{Address, Form};
 use crate::context::{Context, LinkId, Pending};
@@ -45,8 +45,9 @@ enum Goal {
 #[derive(Debug)]
 pub(crate) struct Attaching {
     pub(crate) link: LinkId,
-    /// The client's `attach`, which becomes the answer.
     attach: Attach,
+    /// The same `attach`, parts of which the answer repeats.
+    encoded: Vec<u8>,
     goal: Goal,
     /// The requests that precede the one for the goal.
     setup: VecDeque<Request>,
@@ -197,22 +198,6 @@ impl Attaching {
     }
 }
 
-/// Fills in what the broker decides about its end of a link, and returns the address of that end.
-fn complete_terminus(attach: &mut Attach, dynamic_address: Option<String>) -> Option<String> {
-    let address = match (&attach.role, attach.source.as_deref_mut(), attach.target.as_deref_mut()) {
-        (Role::Sender, _, Some(TargetArchetype::Coordinator(coordinator))) => {
-            let offered = vec![TxnCapability::LocalTransactions, TxnCapability::MultiTxnsPerSsn];
-            *coordinator = Coordinator::new(Some(offered.into()));
-            return None;
-        }
-        (Role::Sender, _, Some(TargetArchetype::Target(target))) => &mut target.address,
-        (Role::Receiver, Some(source), _) => &mut source.address,
-        _ => return None,
-    };
-    *address = dynamic_address.or(address.take());
-    address.clone()
-}
-
 impl Session {
     /// `encoded` is the same `attach`.
     pub(crate) fn on_attach(
@@ -245,6 +230,7 @@ impl Session {
         let mut it = Box::new(Attaching {
             link: self.link_id(handle),
             attach,
+            encoded: encoded.raw().to_vec(),
             goal: Goal::Responses,
             setup: VecDeque::new(),
             fallback: None,
@@ -305,27 +291,23 @@ impl Session {
     fn refuse_attach(
         &mut self,
         cx: &mut Context,
-        mut it: Attaching,
+        it: Attaching,
         failure: Failure,
     ) -> Result<(), Failure> {
         self.delete_queue(cx, it.own_queue);
         if failure.scope != Scope::Link {
             return Err(failure);
         }
-        match it.attach.role {
-            Role::Sender => it.attach.target = None,
-            Role::Receiver => it.attach.source = None,
-        }
-        let name = it.attach.name.clone();
-        self.send_attach(cx, it.attach);
-        self.send_detach(cx, it.link.handle, &name, &failure);
+        answer::send(cx, self.channel, &it.attach, &it.encoded, OwnEnd::Refused);
+        self.send_detach(cx, it.link.handle, &it.attach.name, &failure);
         Ok(())
     }
 
     fn complete_attach(&mut self, cx: &mut Context, it: Attaching, reply: Reply) {
         let Attaching {
             link: LinkId { handle, .. },
-            mut attach,
+            attach,
+            encoded,
             goal,
             own_queue,
             default_verdict,
@@ -335,8 +317,16 @@ impl Session {
             Reply::Linked { source: LinkSource::Replies(name), .. } => Some(name),
             _ => own_queue.as_ref().filter(|_| it.is_dynamic),
         };
-        let address = dynamic_name.map(|name| address::of_queue(name.as_bytes()));
-        let address = complete_terminus(&mut attach, address);
+        let dynamic = dynamic_name.map(|name| address::of_queue(name.as_bytes()));
+        let (own_end, address) = match (&attach.role, &attach.source, attach.target.as_deref()) {
+            (Role::Sender, _, Some(TargetArchetype::Coordinator(_))) => (OwnEnd::Coordinator, None),
+            _ if let Some(address) = &dynamic => (OwnEnd::Dynamic(address), dynamic.clone()),
+            (Role::Sender, _, Some(TargetArchetype::Target(it))) => {
+                (OwnEnd::AsRequested, it.address.clone())
+            }
+            (Role::Receiver, Some(source), _) => (OwnEnd::AsRequested, source.address.clone()),
+            _ => (OwnEnd::AsRequested, None),
+        };
         let label = Label { name: attach.name.clone(), address };
         let receive = |feed| {
             Link::Receiver(Box::new(Receiver {
@@ -371,33 +361,7 @@ impl Session {
             _ => receive(Feed::Management(attach.name.clone())),
         };
         self.links.insert(handle, link);
-        self.send_attach(cx, attach);
+        answer::send(cx, self.channel, &attach, &encoded, own_end);
         self.replenish(cx, handle);
-    }
-
-    /// Answers the client's `attach`.
-    fn send_attach(&self, cx: &mut Context, attach: Attach) {
-        let is_receiver = attach.role == Role::Sender;
-        let is_pair = attach
-            .properties
-            .as_ref()
-            .is_some_and(|it| it.keys().any(|key| key.as_str() == "paired"));
-        let answer = Attach {
-            role: Role::from(is_receiver),
-            rcv_settle_mode: if is_receiver {
-                ReceiverSettleMode::First
-            } else {
-                attach.rcv_settle_mode
-            },
-            unsettled: None,
-            incomplete_unsettled: false,
-            initial_delivery_count: (!is_receiver).then_some(0),
-            max_message_size: is_receiver.then_some(cx.core.limits.message_size),
-            offered_capabilities: None,
-            desired_capabilities: None,
-            properties: attach.properties.filter(|_| is_pair),
-            ..attach
-        };
-        cx.send(self.channel, &answer);
     }
 }

@@ -128,3 +128,16 @@ fn what_is_not_implemented_is_refused_before_a_consumer_exists() {
         it.expect("", "attach, detach amqp:not-implemented");
     }
 }
+
+#[test]
+fn a_terminus_is_repeated_as_it_arrived() {
+    // The library cannot encode the map, so a `long` of the same size becomes its key afterwards.
+    let key = Value::Long(0x1122_3344_5566_7788);
+    let odd = Value::Map([(key, "text".into())].into_iter().collect());
+    let target = list(0x29, [Null, Null, Null, Null, Null, map([("odd", odd)])]);
+    let mut request = attach(1, list(0x28, ["q".into()]), target);
+    let at = request.windows(3).position(|it| it == [0x81, 0x11, 0x22]).unwrap();
+    request[at] = 0x83;
+    let output = Harness::with(4096, 100).send(&request).output();
+    assert!(output.windows(request.len() - at).any(|it| *it == request[at..]));
+}
