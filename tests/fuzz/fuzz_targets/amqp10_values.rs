@@ -8,8 +8,11 @@ use fe2o3_amqp_types::performatives::Performative;
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let Ok(value) = Value::take(&mut &*input) else { return };
     assert!(visit(value, 0) <= 2 * input.len() + 1025, "the elements are not bounded by the size");
-    drop(serde_amqp::from_slice::<serde_amqp::Value>(value.raw()));
-    drop(serde_amqp::from_slice::<Performative>(value.raw()));
+    let mut bytes = Vec::new();
+    amqp10_codec::write::for_library(&mut bytes, value);
+    Value::parse(&bytes).expect("the library gets a valid value");
+    drop(serde_amqp::from_slice::<serde_amqp::Value>(&bytes));
+    drop(serde_amqp::from_slice::<Performative>(&bytes));
 });
 
 /// Returns the number of values.

@@ -1,6 +1,6 @@
 //! Appends encoded values to a buffer.
 
-use crate::value::code;
+use crate::value::{Value, code};
 
 fn length_of(length: usize) -> [u8; 4] {
     u32::try_from(length).expect("a value is below 4 GiB").to_be_bytes()
@@ -99,10 +99,34 @@ pub fn element(out: &mut Vec<u8>, members: impl FnOnce(&mut Vec<u8>) -> usize) -
     count
 }
 
+/// Writes `value` in the forms that `serde_amqp` reads correctly. It loses its place in an empty array
+/// and in an array of compound values, and would then read bytes that were not validated as values.
+/// Performatives need only arrays of symbols, so all others become null.
+pub fn for_library(out: &mut Vec<u8>, value: Value<'_>) {
+    if let Some((_, inner)) = value.as_described() {
+        out.extend_from_slice(&value.raw()[..value.raw().len() - inner.raw().len()]);
+        return for_library(out, inner);
+    }
+    match (value.code(), value.items().next().map(Value::code)) {
+        (code::ARRAY, Some(code::SYMBOL)) => {
+            texts(out, code::SYMBOL, value.items().map(Value::data));
+        }
+        (code::ARRAY, _) => null(out),
+        (code, Some(_)) => {
+            compound(out, code, |out| value.items().inspect(|it| for_library(out, *it)).count());
+        }
+        (_, None) => out.extend_from_slice(value.raw()),
+    }
+}
+
 /// An array of those `items` that are UTF-8.
 pub fn strings<'a>(out: &mut Vec<u8>, items: impl Iterator<Item = &'a [u8]>) {
+    texts(out, code::STRING, items);
+}
+
+fn texts<'a>(out: &mut Vec<u8>, code: u8, items: impl Iterator<Item = &'a [u8]>) {
     compound(out, code::ARRAY, |out| {
-        out.push(code::STRING);
+        out.push(code);
         items.filter(|item| str::from_utf8(item).is_ok()).fold(0, |count, item| {
             out.extend_from_slice(&length_of(item.len()));
             out.extend_from_slice(item);

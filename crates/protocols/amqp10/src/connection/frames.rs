@@ -2,6 +2,7 @@
 
 use amqp10_codec::frame::{self, Frame, HEADER_BYTES, Layer, Performative};
 use amqp10_codec::value::Value;
+use amqp10_codec::write;
 use bytes::{Buf, BytesMut};
 use client_api::request::{Publish, Request};
 use connection_driver::protocol::Step;
@@ -16,7 +17,9 @@ use crate::session::Session;
 
 /// The library gets only what has been validated.
 pub(super) fn decode<T: DeserializeOwned>(value: Value<'_>) -> Result<T, Failure> {
-    serde_amqp::from_slice(value.raw()).map_err(Failure::malformed)
+    let mut bytes = Vec::new();
+    write::for_library(&mut bytes, value);
+    serde_amqp::from_slice(&bytes).map_err(Failure::malformed)
 }
 
 fn framing_error(text: impl Into<String>) -> Failure {

@@ -141,3 +141,16 @@ fn a_terminus_is_repeated_as_it_arrived() {
     let output = Harness::with(4096, 100).send(&request).output();
     assert!(output.windows(request.len() - at).any(|it| *it == request[at..]));
 }
+
+#[test]
+fn the_field_after_an_empty_array_is_read() {
+    let mut source = [const { Null }; 11];
+    source[0] = "q".into();
+    // The library encodes an empty array without the type of its elements, so a binary stands in.
+    source[9] = Value::Binary(vec![0xaa, 0xbb].into());
+    source[10] = Value::Array(Array::from(vec![symbol("shared")]));
+    let mut request = attach(1, list(0x28, source), Null);
+    let at = request.windows(4).position(|it| it == [0xa0, 2, 0xaa, 0xbb]).unwrap();
+    request[at..at + 4].copy_from_slice(&[0xe0, 2, 0, 0xa3]);
+    Harness::with(4096, 100).send(&request).expect("", "attach, detach amqp:not-implemented");
+}
