@@ -262,11 +262,13 @@ impl WorkQueue<'_> {
             self.check_concurrency(id);
             self.check_rate(id.publisher, resumed_at);
             sleep_up_to(pick(&[0, 50, 50, 1200])).await;
-            if one_in(30) {
+            // The default delay doubles with each failure, and would outlast the run.
+            let may_fail = earlier < 4;
+            if may_fail && one_in(30) {
                 trace::count("work queue messages abandoned");
                 return Ok(());
             }
-            if one_in(8) {
+            if may_fail && one_in(8) {
                 trace::count("work queue messages requeued");
                 client.reject(delivery.tag, true).await?;
             } else {
