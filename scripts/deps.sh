@@ -8,6 +8,8 @@
 #   python3 + venv   the end-to-end tests with pika; its headers, to compile Qpid Proton
 #   openssl          certificates for the TLS tests
 #   haproxy          the load balancer tests
+#   slapd            the LDAP tests
+#   curl             the commands of the federation guide
 #   mosquitto_pub    the MQTT client tests
 #   chromium, a font the browser tests of the web console
 #   prometheus       the tests of the alert rules and the dashboard
@@ -45,6 +47,8 @@ if [ -n "$for_tests" ]; then
   { command -v prometheus && command -v promtool; } >/dev/null || packages+=(prometheus)
   command -v openssl >/dev/null || packages+=(openssl)
   PATH=$PATH:/usr/sbin command -v haproxy >/dev/null || packages+=(haproxy)
+  PATH=$PATH:/usr/sbin command -v slapd >/dev/null || packages+=(slapd)
+  command -v curl >/dev/null || packages+=(curl)
   command -v mosquitto_pub >/dev/null || packages+=(mosquitto-clients)
   [ -x "${CHROMIUM:-/usr/bin/chromium}" ] || packages+=(chromium fonts-dejavu-core)
 fi

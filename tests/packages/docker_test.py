@@ -355,7 +355,7 @@ def entry_script_prepares_a_detached_node(_work):
         rabbitmq-plugins disable --offline rabbitmq_mqtt
         rabbitmq-plugins is_enabled rabbitmq_stomp
         rabbitmq-plugins is_enabled rabbitmq_mqtt 2>&1 | grep 'not enabled'
-        rabbitmq-plugins enable rabbitmq_federation 2>&1 | grep 'not provide rabbitmq_federation'
+        rabbitmq-plugins enable rabbitmq_sharding 2>&1 | grep 'not provide rabbitmq_sharding'
         echo 'ssl_options.ciphers.1 = TLS_AES_128_GCM_SHA256' >>/etc/rabbitmq/rabbitmq.conf
         /opt/rabbitmq/sbin/rabbitmqctl hash_password secret
         rabbitmq-server -detached

@@ -25,13 +25,16 @@ pub struct Runbook {
     steps: BTreeMap<String, Step>,
     pending: BTreeSet<String>,
     variables: BTreeMap<&'static str, OsString>,
+    /// Receives the files that steps write.
+    directory: Option<tempfile::TempDir>,
 }
 
 impl Runbook {
     /// Parses a runbook. Panics on a code block that is not marked `sh`, which would go untested.
     pub fn open(file: &str) -> Self {
         let text = std::fs::read_to_string(format!("{DIRECTORY}/{file}")).expect("read runbook");
-        let mut runbook = Self::default();
+        let directory = Some(tempfile::tempdir().expect("create temporary directory"));
+        let mut runbook = Self { directory, ..Self::default() };
         for section in text.split("\n##").filter(|section| section.contains("```")) {
             let heading = section.lines().next().unwrap_or_default();
             let heading = heading.trim_start_matches(|first: char| !first.is_alphabetic());
@@ -62,6 +65,9 @@ impl Runbook {
         let path = format!("{}:{}", binaries.display(), std::env::var("PATH").unwrap_or_default());
         let mut command = Command::new("sh");
         command.arg("-euxc").arg(&step.script).env("PATH", path).envs(&self.variables);
+        if let Some(directory) = &self.directory {
+            command.current_dir(directory);
+        }
         self.pending.remove(heading);
         until_ok_within(SYNC_TIMEOUT, || {
             let output = command.output().expect("run sh");

@@ -32,11 +32,16 @@ impl Client {
 
     /// Connects as `guest`, waiting up to `timeout` for each frame.
     pub fn connect_with_timeout(address: SocketAddr, timeout: Duration) -> Result<Self> {
+        Self::log_in(address, ("guest", "guest"), timeout)
+    }
+
+    /// Connects with a user name and a password.
+    pub fn log_in(address: SocketAddr, login: (&str, &str), timeout: Duration) -> Result<Self> {
         let stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(timeout))?;
         let mut client = Self(BufReader::new(stream));
-        let headers = [("accept-version", "1.2"), ("login", "guest"), ("passcode", "guest")];
+        let headers = [("accept-version", "1.2"), ("login", login.0), ("passcode", login.1)];
         client.send("CONNECT", &headers, "")?;
         client.receive("CONNECTED")?;
         Ok(client)

@@ -17,17 +17,17 @@ use e2e::node::NodeBuilder;
 use e2e::{table, wait};
 use serde_json::{Value, json};
 
-fn connect(broker: &Broker, user: &str, password: &str) -> Result<Client, ClientError> {
+pub(crate) fn connect(broker: &Broker, user: &str, password: &str) -> Result<Client, ClientError> {
     let mut client = broker.options().login(user, password).connect()?;
     client.open_channel(1)?;
     Ok(client)
 }
 
-fn error_code<T>(result: Result<T, ClientError>) -> Option<u16> {
+pub(crate) fn error_code<T>(result: Result<T, ClientError>) -> Option<u16> {
     result.err()?.reply().map(|(code, _)| code)
 }
 
-fn get_with(broker: &Broker, path: &str, header: (&str, &str)) -> HttpResponse {
+pub(crate) fn get_with(broker: &Broker, path: &str, header: (&str, &str)) -> HttpResponse {
     let headers = [header, ("x-requested-with", "test")];
     broker.api.anonymous().request_with_headers("GET", path, &headers, None).unwrap()
 }

@@ -52,15 +52,15 @@ fn restart_imports_only_the_definitions_that_have_changed() {
     });
     let mut node = NodeBuilder::new().set("definitions.path", etc.path().to_str().unwrap()).spawn();
     assert_startup_fails(&mut node, "the directory has no files");
-    let upstream = json!({"component": "federation-upstream", "name": "east", "vhost": "/"});
-    write(etc.path(), "1-users", json!({"parameters": [upstream]}));
-    node.spawn();
-    assert_startup_fails(&mut node, "needs federation");
+    let upstream = json!({"component": "federation-upstream", "name": "east", "vhost": "/",
+        "value": {"uri": "amqp:///east"}});
+    write(etc.path(), "3-upstreams", json!({"parameters": [upstream]}));
     write(etc.path(), "1-users", &users);
     write(etc.path(), "2-queues.json", queue_definitions("q"));
     node.start_for("ops", "pw");
     let api = e2e::http::Api::new(node.http).login("ops", "pw");
     assert_eq!(api.get("users/guest").status, 404);
+    assert_eq!(api.get("parameters/federation-upstream/%2F/east").status, 200);
     assert_eq!(api.delete("queues/%2F/q").status, 204);
     assert_eq!(
         api.put("users/ops", &json!({"password": "new", "tags": "administrator"})).status,
@@ -162,7 +162,7 @@ fn config_check_opens_the_files_that_are_named() {
 #[test]
 fn config_convert_prints_toml_and_fails_on_unsafe_keys() {
     let etc = tempfile::tempdir().unwrap();
-    let path = write(etc.path(), "rabbitmq.conf", "frame_max = 8192\nauth_backends.1 = ldap");
+    let path = write(etc.path(), "rabbitmq.conf", "frame_max = 8192\nauth_backends.1 = dummy");
     let output = run_leveret(&["config", "convert", &path]);
     assert_eq!(String::from_utf8_lossy(&output.stdout), "limits.frame_size = \"8KiB\"\n");
     assert!(String::from_utf8_lossy(&output.stderr).contains("rabbitmq.conf:2: auth_backends.1"));

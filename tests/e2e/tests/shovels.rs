@@ -31,7 +31,7 @@ const PARAMETER: &str = "parameters/shovel/%2F/s";
 /// How long to watch a stalled shovel when checking an upper bound.
 const OBSERVATION: Duration = Duration::from_millis(500);
 
-fn remote_uri(address: SocketAddr) -> String {
+pub(crate) fn remote_uri(address: SocketAddr) -> String {
     format!("amqp://guest:guest@{address}/%2F")
 }
 
@@ -69,7 +69,7 @@ fn declare(client: &mut Client, queue: &str) {
 }
 
 #[track_caller]
-fn assert_success(response: &HttpResponse) {
+pub(crate) fn assert_success(response: &HttpResponse) {
     assert!(response.status < 300, "status {}: {}", response.status, response.text());
 }
 
@@ -131,12 +131,17 @@ fn is_idle(status: &Value) -> bool {
 }
 
 /// Returns the index of the node that runs the shovel.
-fn owner(status: &Value) -> usize {
+pub(crate) fn owner(status: &Value) -> usize {
     status["node"].as_str().unwrap().strip_prefix("leveret@n").unwrap().parse().unwrap()
 }
 
 /// Publishes each number as a message, and waits for the confirms.
-fn publish(address: SocketAddr, route: (&str, &str), properties: &Properties, range: Range<usize>) {
+pub(crate) fn publish(
+    address: SocketAddr,
+    route: (&str, &str),
+    properties: &Properties,
+    range: Range<usize>,
+) {
     let mut client = channel(address).unwrap();
     client.confirm_select(1).unwrap();
     let count = range.len();
@@ -150,18 +155,18 @@ fn fill_source(address: SocketAddr, range: Range<usize>) {
     publish(address, ("", "source"), &Properties::persistent(), range);
 }
 
-fn ready(client: &mut Client, queue: &str) -> usize {
+pub(crate) fn ready(client: &mut Client, queue: &str) -> usize {
     client.inspect_queue(1, queue).unwrap().messages as usize
 }
 
-fn number(message: &Delivery) -> usize {
+pub(crate) fn number(message: &Delivery) -> usize {
     // Unlike trimming, splitting does not scan the padding of a large message.
     message.text().split(' ').next().unwrap().parse().unwrap()
 }
 
 /// Takes the numbers in `range` from a queue, and checks that they arrive once and in order.
 #[track_caller]
-fn take_exactly(client: &mut Client, queue: &str, range: Range<usize>) -> Vec<Delivery> {
+pub(crate) fn take_exactly(client: &mut Client, queue: &str, range: Range<usize>) -> Vec<Delivery> {
     until_equal("all messages arrive", &range.len(), || ready(client, queue));
     let messages = client.consume_ready(1, queue).unwrap();
     assert_eq!(messages.iter().map(number).collect::<Vec<_>>(), range.collect::<Vec<_>>());

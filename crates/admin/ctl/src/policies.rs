@@ -1,4 +1,4 @@
-//! Commands for policies, runtime parameters and shovels.
+//! Commands for policies, runtime parameters, shovels and federation.
 
 use admin_api::body::definitions::{Parameter, ParameterValue, PolicySettings};
 use serde_json::{Value, json};
@@ -37,7 +37,7 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &PolicyCommand) -> R
             cx.print(&Table::new(&["component", "name", "value"], items.map(row).collect()))
         }
         PolicyCommand::SetParameter { component, name, value, loss } => {
-            // Unlike `rabbitmqctl`, omit the value: the URIs of a shovel can contain passwords.
+            // Unlike `rabbitmqctl`, omit the value: URIs can contain passwords.
             let info = format!(
                 "Setting runtime parameter \"{name}\" for component \"{component}\" in vhost \
                  \"{vhost}\" ..."
@@ -62,6 +62,10 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &PolicyCommand) -> R
             let info = format!("Deleting shovel '{name}' in vhost '{vhost}' ...");
             loss.delete(cx, &info, path!("shovels/vhost/{}/{}", vhost, name))
         }
+        PolicyCommand::FederationStatus { only_down } => {
+            shovels::print_federation_status(cx, *only_down)
+        }
+        PolicyCommand::RestartFederationLink { id } => shovels::restart_federation_link(cx, id),
         PolicyCommand::ListGlobalParameters => {
             cx.print_info("Listing global runtime parameters ...")?;
             print_values(cx, "global-parameters", "name", "value")

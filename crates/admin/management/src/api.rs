@@ -28,6 +28,7 @@ mod discards;
 mod erlang;
 mod exchanges;
 mod features;
+mod federation;
 mod find;
 mod groups;
 mod health;

@@ -10,7 +10,7 @@ pub mod family;
 pub mod health;
 pub mod identity;
 pub mod journals;
+pub mod links;
 pub mod memory;
 pub mod raft;
 pub mod reconciliation;
-pub mod shovels;

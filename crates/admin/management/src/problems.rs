@@ -8,6 +8,7 @@ pub(crate) mod backlog;
 mod copies;
 pub(crate) mod discards;
 pub(crate) mod kind;
+mod links;
 pub(crate) mod replicas;
 pub(crate) mod rules;
 mod scheduling;

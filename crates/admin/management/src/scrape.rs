@@ -24,7 +24,7 @@ use crate::metrics::aggregated::{self, QueueSums};
 use crate::metrics::detailed::{self, Selection};
 use crate::metrics::family::{MetricFamilies, to_f64};
 use crate::metrics::{
-    clients, exchanges, health, identity, journals, memory, raft, reconciliation, shovels,
+    clients, exchanges, health, identity, journals, links, memory, raft, reconciliation,
 };
 
 const PER_OBJECT_FAMILIES: [&str; 9] = [
@@ -160,7 +160,7 @@ async fn write_common(node: &dyn AdminApi, families: &mut MetricFamilies, with_s
     let members = node.raft_members();
     raft::write_node(families, &members, node.hibernations());
     reconciliation::write(families, &node.local_reconciliation_report());
-    shovels::write(families, &node.local_shovels());
+    links::write(families, &node.local_links());
     journals::write(families, &state, &node.journal_copies());
     if with_sums {
         raft::write_sums(families, &members);

@@ -30,11 +30,11 @@ use model::stream::{OffsetCommand, OffsetReply};
 
 use crate::browse::{BrowseError, BrowseQuery, BrowsedMessage, Page};
 use crate::cluster_stats::{self, ClusterStats, NodeNames};
+use crate::links::LinkStatus;
 use crate::member_health::ClusterHealth;
 use crate::members::MemberChangeResult;
 use crate::moves::{MoveRequest, MoveStatus};
 use crate::request::{AdminRequest, Answer, Nodes, Outcome, Payload, Request};
-use crate::shovels::ShovelStatus;
 use crate::stats_query::StatsQuery;
 use crate::view::message::{FetchedMessage, GetRequest, PeekedMessage, PublishRequest};
 use crate::view::node::{ListenerCertificates, NodeStats, RemoteNodeStatus};
@@ -64,7 +64,7 @@ pub trait AdminApi: Nodes + Send + Sync {
     /// On return, the command is durable and applied, and its side effects are complete: starting
     /// new queues, deleting the queues of a deleted virtual host, closing the connections of a
     /// deleted user. Any command except a queue deletion is allowed; a definitions import declares
-    /// queues, exchanges and bindings this way. A shovel must pass [`crate::shovels::check`].
+    /// queues, exchanges and bindings this way. A shovel must pass [`crate::links::check`].
     ///
     /// # Errors
     /// Returns the refusal if the state machine rejects the command, in which case nothing changed.
@@ -296,8 +296,11 @@ pub trait AdminApi: Nodes + Send + Sync {
     /// Fails if that node does not respond.
     fn move_status(&self, id: u64, cancel: bool) -> Answer<'_, Option<MoveStatus>>;
 
-    /// The shovels that run on this node.
-    fn local_shovels(&self) -> Vec<ShovelStatus>;
+    /// The shovels and federation links that run on this node.
+    fn local_links(&self) -> Vec<LinkStatus>;
+
+    /// The current value of `limits.shovels_per_vhost`.
+    fn link_limit(&self) -> Option<u64>;
 
     /// The memory budget for the history of statistics.
     fn sample_history_bytes(&self) -> usize;

@@ -7,6 +7,7 @@
 pub mod cluster;
 pub mod definitions;
 pub mod discards;
+pub mod federation;
 pub mod health;
 pub mod journals;
 pub mod loss;

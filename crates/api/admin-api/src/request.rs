@@ -22,11 +22,11 @@ use crate::body::cluster::DrainReport;
 use crate::browse::{BrowseError, BrowseQuery, Page};
 use crate::delayed::{DelayedPage, DelayedQuery};
 use crate::history::Settled;
+use crate::links::LinkStatus;
 use crate::member_health::NodeProgress;
 use crate::members::MemberChangeResult;
 use crate::moves::MoveStatus;
 use crate::selector::MessageSelector;
-use crate::shovels::ShovelStatus;
 use crate::stats_query::StatsQuery;
 use crate::view::config::{ConfigSetting, ReloadReport};
 use crate::view::discards::{DiscardQuery, SeriesReport};
@@ -121,10 +121,13 @@ requests! {
     Move { id: u64, cancel: bool } -> Option<MoveStatus>, QUERY;
     /// Empties and renews a tap, or creates it.
     PollTap { spec: TapSpec } -> TapBatch, QUERY;
-    /// Lists the shovels that the node runs. One that is changing nodes may be on none or on two.
-    Shovels -> Vec<ShovelStatus>, QUERY;
-    /// Begins to restart a shovel, and returns whether the node runs it.
+    /// Lists the shovels and federation links that the node runs. One that is changing nodes may be on none or on two.
+    Shovels -> Vec<LinkStatus>, QUERY;
+    /// Begins to restart a shovel or, by its ID, a federation link. Returns whether the node runs it.
     RestartShovel { vhost: String, name: String } -> bool, QUERY;
+    /// Waits a few seconds for the demand of a queue that the node leads or hosts to differ from `known`.
+    /// From cluster version 2.
+    Demand { queue: QueueId, known: Option<bool> } -> Option<bool>, PAGE;
     /// Waits until the node has applied all committed metadata.
     SyncMetadata -> (), OPERATION;
     /// Enters maintenance mode: closes the client connections and transfers the leaders.

@@ -18,7 +18,7 @@ pub fn find_existing_object(target: &State) -> Option<String> {
             .map(|exchange| ("exchange", &exchange.name))
             .chain(target.policies(vhost).map(|policy| ("policy", &policy.name)))
             .chain(target.bindings(vhost).map(|binding| ("a binding from", &binding.source)))
-            .chain(target.parameters(vhost).map(|parameter| ("shovel", &parameter.name)))
+            .chain(target.parameters(vhost).map(|it| (&*it.component, &it.name)))
             .next()?;
         Some(format!("{kind} '{name}' in vhost '{vhost}'"))
     })

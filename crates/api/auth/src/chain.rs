@@ -11,10 +11,12 @@ use metadata::refusal::Refusal;
 use metadata::state::State;
 
 use crate::config::{AuthConfig, Backend, ChainEntry, DEFAULT_PASSWORD};
-use crate::http::{HttpBackend, HttpUser};
+use crate::http::HttpBackend;
+use crate::ldap::{Account, LdapBackend};
 use crate::oauth2::{OAuth2Backend, Token};
 use crate::password::Passwords;
 use crate::principal::{Authority, Principal, external_user};
+use crate::remote::{Remote, RemoteUser};
 
 /// Maximum length of the name of an external user, in bytes.
 pub(crate) const MAX_NAME_BYTES: usize = 255;
@@ -53,7 +55,12 @@ pub struct Login<'a> {
 /// The result of authentication, before a backend authorises the user.
 enum Identity {
     Internal(Arc<User>),
-    Http { name: String, tags: Vec<String> },
+    Http {
+        name: String,
+        tags: Vec<String>,
+    },
+    /// With the name as the client has spelt it.
+    Ldap(String, Account),
     Token(Arc<Token>),
 }
 
@@ -65,6 +72,7 @@ pub struct Authenticator {
     is_password_implicit: bool,
     defined_users: BTreeSet<String>,
     http: Option<Arc<HttpBackend>>,
+    ldap: Option<Arc<LdapBackend>>,
     oauth2: Option<OAuth2Backend>,
 }
 
@@ -87,6 +95,7 @@ impl Authenticator {
             is_password_implicit: config.is_password_implicit,
             defined_users: config.defined_users,
             http: config.http.map(HttpBackend::new).transpose()?.map(Arc::new),
+            ldap: config.ldap.map(LdapBackend::new).transpose()?.map(Arc::new),
             oauth2: config.oauth2.map(OAuth2Backend::new).transpose()?,
         })
     }
@@ -197,8 +206,11 @@ impl Authenticator {
             (_, Some((tags, address))) => {
                 let remote = self.http.clone().zip(address.parse::<IpAddr>().ok());
                 let (backend, ip) = remote.ok_or_else(|| refusal("needs the HTTP backend"))?;
-                let remote = HttpUser::new(backend, name, tags, ip, Some(id));
-                (external_user(name, tags.clone()), Authority::Http(Arc::new(remote)))
+                remote_user(Remote::Http { backend, address: ip }, name, tags.clone(), Some(id))
+            }
+            _ if let Some((tags, dn)) = login.ldap.clone() => {
+                let backend = self.ldap.clone().ok_or_else(|| refusal("needs the LDAP backend"))?;
+                remote_user(Remote::Ldap { backend, dn }, name, tags, Some(id))
             }
             _ if login.has_scopes => (external_user(name, Vec::new()), Authority::Unrestricted),
             (Some(user), None) => (Arc::clone(user), Authority::Metadata),
@@ -260,6 +272,13 @@ impl Authenticator {
                 let tags = backend.log_in(user, password, client, login.is_established).await?;
                 Ok(Identity::Http { name: user.to_owned(), tags })
             }
+            (Backend::Ldap, _) if (1..=MAX_NAME_BYTES).contains(&user.len()) => {
+                let backend = self.ldap.as_ref().ok_or(LoginRefusal::Unavailable)?;
+                let account =
+                    Box::pin(backend.log_in(user, password, login.vhost, login.is_established))
+                        .await?;
+                Ok(Identity::Ldap(user.to_owned(), account))
+            }
             _ => Err(LoginRefusal::UnknownUser),
         }
     }
@@ -270,12 +289,18 @@ impl Authenticator {
         entry: ChainEntry,
         identity: Identity,
         address: IpAddr,
-        client @ [client_id, _vhost]: [Option<&str>; 2],
+        client @ [client_id, vhost]: [Option<&str>; 2],
     ) -> Result<Principal, LoginRefusal> {
-        let (name, mut account, http_tags, token) = match identity {
-            Identity::Internal(user) => (user.name.to_string(), Some(user), None, None),
-            Identity::Http { name, tags } => (name, None, Some(tags), None),
-            Identity::Token(token) => (token.user.clone(), None, None, Some(token)),
+        let (name, mut account, token) = match &identity {
+            Identity::Internal(user) => (user.name.to_string(), Some(Arc::clone(user)), None),
+            Identity::Http { name, .. } => (name.clone(), None, None),
+            // The directory ignores case, so a spelling must not choose among internal users.
+            Identity::Ldap(spelt, Account { name, .. }) => {
+                let needs_spelling =
+                    entry.authorization == Backend::Internal && state.user(name).is_none();
+                (if needs_spelling { spelt } else { name }.clone(), None, None)
+            }
+            Identity::Token(token) => (token.user.clone(), None, Some(Arc::clone(token))),
         };
         let (user, authority) = match entry.authorization {
             Backend::Internal => {
@@ -285,12 +310,27 @@ impl Authenticator {
             }
             Backend::Http => {
                 let backend = self.http.as_ref().ok_or(LoginRefusal::Unavailable)?;
-                let tags = match http_tags {
-                    Some(tags) => tags,
-                    None => backend.log_in(&name, None, client, true).await?,
+                let tags = match identity {
+                    Identity::Http { tags, .. } => tags,
+                    _ => backend.log_in(&name, None, client, true).await?,
                 };
-                let remote = HttpUser::new(Arc::clone(backend), &name, &tags, address, client_id);
-                (external_user(&name, tags), Authority::Http(Arc::new(remote)))
+                remote_user(
+                    Remote::Http { backend: Arc::clone(backend), address },
+                    &name,
+                    tags,
+                    client_id,
+                )
+            }
+            Backend::Ldap => {
+                let backend = self.ldap.clone().ok_or(LoginRefusal::Unavailable)?;
+                let Account { name, dn, tags } = match identity {
+                    Identity::Ldap(_, account) => account,
+                    _ => Account {
+                        name: name.clone(),
+                        ..Box::pin(backend.log_in(&name, None, vhost, true)).await?
+                    },
+                };
+                remote_user(Remote::Ldap { backend, dn }, &name, tags, client_id)
             }
             Backend::OAuth2 => {
                 let scopes = &token.as_ref().ok_or(LoginRefusal::UnknownUser)?.scopes;
@@ -306,4 +346,15 @@ impl Authenticator {
             client_id: client_id.map(Arc::from),
         })
     }
+}
+
+fn remote_user(
+    remote: Remote,
+    name: &str,
+    tags: Vec<String>,
+    client_id: Option<&str>,
+) -> (Arc<User>, Authority) {
+    let authority =
+        Authority::Remote(Arc::new(RemoteUser::new(remote, name, tags.clone(), client_id)));
+    (external_user(name, tags), authority)
 }

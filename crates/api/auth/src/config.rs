@@ -4,6 +4,10 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use url::Url;
+
+use crate::ldap::query::Query;
+
 /// The default of `default_pass`.
 pub const DEFAULT_PASSWORD: &[u8] = b"guest";
 
@@ -19,6 +23,8 @@ pub struct AuthConfig {
     pub defined_users: BTreeSet<String>,
     /// Present if the chain uses the HTTP backend.
     pub http: Option<HttpConfig>,
+    /// Present if the chain uses the LDAP backend.
+    pub ldap: Option<LdapConfig>,
     /// Present if the chain uses the OAuth 2 backend.
     pub oauth2: Option<OAuth2Config>,
 }
@@ -32,6 +38,7 @@ impl Default for AuthConfig {
             is_password_implicit: false,
             defined_users: BTreeSet::new(),
             http: None,
+            ldap: None,
             oauth2: None,
         }
     }
@@ -42,6 +49,7 @@ impl Default for AuthConfig {
 pub enum Backend {
     Internal,
     Http,
+    Ldap,
     OAuth2,
 }
 
@@ -64,6 +72,7 @@ impl ChainEntry {
         let backend = |name: &str| match name {
             "internal" => Some(Backend::Internal),
             "http" => Some(Backend::Http),
+            "ldap" => Some(Backend::Ldap),
             "oauth2" => Some(Backend::OAuth2),
             _ => None,
         };
@@ -102,6 +111,69 @@ pub struct HttpConfig {
     pub ca: Option<PathBuf>,
     /// How long a connection caches a decision.
     pub cache_ttl: Duration,
+}
+
+/// `auth.ldap.*`. Patterns may contain variables such as `${username}`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LdapConfig {
+    /// Alternatives with the scheme `ldap` or `ldaps`, and a host. Never empty.
+    pub servers: Vec<Url>,
+    /// Whether `ldap` connections switch to TLS before anything else.
+    pub start_tls: bool,
+    /// PEM file of the trusted CA certificates; `None` for those of the system.
+    pub ca: Option<PathBuf>,
+    /// PEM files of a client certificate and its key.
+    pub identity: Option<(PathBuf, PathBuf)>,
+    pub verifies_server: bool,
+    /// The name to request and verify instead of a server's host.
+    pub server_name: Option<String>,
+    /// Time limit of an operation on one server.
+    pub timeout: Duration,
+    /// How long a connection caches a decision.
+    pub cache_ttl: Duration,
+    /// Yields the user's DN or, with `dn_lookup`, the value to look up.
+    pub user_dn_pattern: String,
+    /// Yields the name with which the user binds, unless the DN is looked up first.
+    pub user_bind_pattern: String,
+    pub dn_lookup: Option<DnLookup>,
+    /// The account that runs the queries.
+    pub other_bind: Searcher,
+    /// The base of the search for nested groups.
+    pub group_lookup_base: String,
+    pub vhost_query: Query,
+    pub resource_query: Query,
+    pub topic_query: Query,
+    pub tag_queries: Vec<(String, Query)>,
+}
+
+/// A search for the entry of a user.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DnLookup {
+    pub base: String,
+    pub attribute: String,
+    pub searcher: Searcher,
+}
+
+/// The account with which a directory is searched. The debug output hides its password.
+#[derive(Clone, PartialEq, Eq)]
+pub enum Searcher {
+    /// The user who is logging in. Its password is not kept for later searches.
+    User,
+    Anonymous,
+    Service {
+        dn: String,
+        password: String,
+    },
+}
+
+impl std::fmt::Debug for Searcher {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::User => "as_user",
+            Self::Anonymous => "anon",
+            Self::Service { dn, .. } => dn,
+        })
+    }
 }
 
 /// `auth.oauth2.*`. At least one of `issuer` and `jwks_uri` is present.

@@ -3,7 +3,7 @@
 //! ```text
 //!  Login ─► Authenticator ─► Principal ─► Access ─► the checks of the `metadata` crate
 //!           internal, http,    access()    authorize()
-//!           oauth2
+//!           ldap, oauth2
 //! ```
 //!
 //! A [`Principal`] records which backend authorises a user. Permissions are always looked up
@@ -13,9 +13,11 @@ mod chain;
 pub mod client;
 pub mod config;
 mod http;
+pub mod ldap;
 mod oauth2;
 pub mod password;
 mod principal;
+mod remote;
 #[cfg(test)]
 mod tests;
 

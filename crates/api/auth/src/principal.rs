@@ -11,11 +11,11 @@ use metadata::refusal::Refusal;
 use metadata::state::State;
 
 use crate::config::ChainEntry;
-use crate::http::{HttpUser, OnOutage};
 use crate::oauth2::Token;
 use crate::oauth2::scopes::Scopes;
+use crate::remote::{OnOutage, Remote, RemoteUser};
 
-/// Bounds the load on the HTTP backend when its decisions are not cached.
+/// Bounds the load on a remote backend when its decisions are not cached.
 const MIN_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The result of a login. Dereferences to the user's name and tags, and is cheap to clone.
@@ -37,7 +37,7 @@ pub struct Principal {
 pub(crate) enum Authority {
     Metadata,
     Scopes(Arc<Scopes>),
-    Http(Arc<HttpUser>),
+    Remote(Arc<RemoteUser>),
     Unrestricted,
 }
 
@@ -98,9 +98,9 @@ impl Principal {
         matches!(self.authority, Authority::Metadata)
     }
 
-    /// Whether permission checks are sent to the HTTP backend.
+    /// Whether permission checks are sent to a remote backend.
     pub fn has_remote_permissions(&self) -> bool {
-        matches!(self.authority, Authority::Http(_))
+        matches!(self.authority, Authority::Remote(_))
     }
 
     /// The internal user that the login depends on, as of the login.
@@ -117,7 +117,7 @@ impl Principal {
         match self.authority {
             Authority::Metadata => None,
             Authority::Scopes(_) => Some("oauth2"),
-            Authority::Http(_) => Some("http"),
+            Authority::Remote(ref user) => Some(user.backend_name()),
             Authority::Unrestricted => Some("control_socket"),
         }
     }
@@ -149,13 +149,21 @@ impl Principal {
 
     /// The inverse of [`crate::Authenticator::restore`].
     pub fn to_stored(&self) -> StoredLogin {
-        let http = if let Authority::Http(remote) = &self.authority { Some(remote) } else { None };
-        StoredLogin {
+        let mut stored = StoredLogin {
             account: self.account().map(|user| user.incarnation),
             expires_at_ms: self.expires_at_ms(),
             has_scopes: matches!(self.authority, Authority::Scopes(_)),
-            http: http.map(|remote| (self.tags.clone(), remote.address.to_string())),
+            ..StoredLogin::default()
+        };
+        if let Authority::Remote(user) = &self.authority {
+            match &user.remote {
+                Remote::Http { address, .. } => {
+                    stored.http = Some((self.tags.clone(), address.to_string()));
+                }
+                Remote::Ldap { dn, .. } => stored.ldap = Some((self.tags.clone(), dn.clone())),
+            }
         }
+        stored
     }
 
     /// The principal with its current tags; `None` if its internal user has been deleted.
@@ -173,7 +181,7 @@ impl Principal {
     /// Authorises the user to open a virtual host.
     ///
     /// # Errors
-    /// 530 if the virtual host does not exist or the user has no access to it, and 541 if the HTTP
+    /// 530 if the virtual host does not exist or the user has no access to it, and 541 if a remote
     /// backend is unavailable.
     pub async fn access(&self, state: &State, vhost: &str) -> Result<Access, Refusal> {
         state.check_vhost(vhost)?;
@@ -188,7 +196,7 @@ impl Principal {
                 Arc::clone(scopes) as Arc<dyn ExternalPermissions>
             }
             Authority::Scopes(_) => return Err(refusal()),
-            Authority::Http(remote) => {
+            Authority::Remote(remote) => {
                 if !remote.allows_vhost(vhost, OnOutage::Deny).await? {
                     return Err(refusal());
                 }
@@ -212,7 +220,7 @@ impl Principal {
         check: impl Fn(&Access) -> bool,
     ) -> Result<Access, Refusal> {
         match &self.authority {
-            Authority::Http(remote) => {
+            Authority::Remote(remote) => {
                 remote.prefetch_decisions(access, OnOutage::Deny, check).await
             }
             _ => Ok(access.clone()),
@@ -220,7 +228,7 @@ impl Principal {
     }
 
     /// Runs a permission check and returns its result. `check` may run repeatedly, so it must have
-    /// no side effects. Waits only for the HTTP backend.
+    /// no side effects. Waits only for a remote backend.
     pub async fn authorize<T>(
         &self,
         access: &Access,
@@ -236,29 +244,29 @@ impl Principal {
     /// How often running work must be authorised again, because the backend does not announce
     /// revocations; `None` if it does.
     pub fn recheck_interval(&self) -> Option<Duration> {
-        let Authority::Http(remote) = &self.authority else { return None };
+        let Authority::Remote(remote) = &self.authority else { return None };
         Some(remote.cache_ttl().max(MIN_RECHECK_INTERVAL))
     }
 
-    /// Asks the HTTP backend, if it authorises the user, whether a virtual host may stay open. An
+    /// Asks a remote backend, if it authorises the user, whether a virtual host may stay open. An
     /// outage revokes nothing.
     pub async fn reauthorize_vhost(&self, vhost: &str) -> Result<(), Refusal> {
         match &self.authority {
-            Authority::Http(remote) if !remote.allows_vhost(vhost, OnOutage::Allow).await? => {
+            Authority::Remote(remote) if !remote.allows_vhost(vhost, OnOutage::Allow).await? => {
                 Err(access::vhost_access_error(vhost, &self.user.name))
             }
             _ => Ok(()),
         }
     }
 
-    /// Repeats a check of [`Self::authorize`] for work that is still running. An outage of the HTTP
+    /// Repeats a check of [`Self::authorize`] for work that is still running. An outage of a remote
     /// backend revokes nothing.
     pub async fn reauthorize(
         &self,
         access: &Access,
         check: impl Fn(&Access) -> Result<(), Refusal>,
     ) -> Result<(), Refusal> {
-        let Authority::Http(remote) = &self.authority else { return check(access) };
+        let Authority::Remote(remote) = &self.authority else { return check(access) };
         let is_allowed = |access: &Access| check(access).is_ok();
         check(&remote.prefetch_decisions(access, OnOutage::Allow, is_allowed).await?)
     }

@@ -220,7 +220,7 @@ impl SaslCredentials {
 }
 
 /// `exchange.declare`.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "these are the flags of the method")]
 pub struct ExchangeDeclare {
     pub channel: ChannelId,
@@ -240,7 +240,7 @@ pub struct ExchangeDeclare {
 }
 
 /// `queue.declare`.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "these are the flags of the method")]
 pub struct QueueDeclare {
     pub channel: ChannelId,

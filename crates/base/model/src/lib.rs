@@ -24,6 +24,7 @@ pub mod packed;
 pub mod position;
 pub mod refusal;
 pub mod scheduling;
+pub mod send_window;
 pub mod sequencing;
 pub mod set_aside;
 pub mod settings;

@@ -73,6 +73,7 @@ pub struct MetadataStore {
     needs_save: Notify,
     access_changed: Notify,
     assignments_changed: Notify,
+    any_change: watch::Sender<()>,
 }
 
 /// Identity and settings of the local node that determine how it interprets the metadata.
@@ -190,6 +191,7 @@ impl MetadataStore {
             needs_save: Notify::new(),
             access_changed,
             assignments_changed: Notify::new(),
+            any_change: watch::Sender::new(()),
         }
     }
 
@@ -553,6 +555,7 @@ impl MetadataStore {
         self.observer.after_publish();
         self.read_lease.update(|table, _| table.on_applied(self.local_id(), index));
         self.needs_save.notify_one();
+        self.any_change.send_replace(());
         if changes.access_changed {
             self.access_changed.notify_one();
         }
@@ -571,6 +574,11 @@ impl MetadataStore {
     /// changed. Supports one waiter, like [`Self::access_changed`].
     pub async fn assignments_changed(&self) {
         self.assignments_changed.notified().await;
+    }
+
+    /// Returns a receiver that is notified of every published state.
+    pub fn subscribe(&self) -> watch::Receiver<()> {
+        self.any_change.subscribe()
     }
 
     /// Returns the last applied log index.
@@ -670,7 +678,7 @@ fn must_apply(command: &Command) -> bool {
 }
 
 /// Returns whether `command` can change whether and where a shovel runs. Declarations cannot, so
-/// their churn does not wake the supervisor.
+/// their churn wakes the supervisor only in a cluster with federation.
 fn affects_assignments(command: &Command) -> bool {
     if let Command::Atomic(parts) = command {
         return parts.iter().any(affects_assignments);

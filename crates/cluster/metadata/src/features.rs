@@ -6,7 +6,7 @@ use crate::command::{Command, DeclareExchange};
 use crate::objects::exchange::SCHEDULE_EXCHANGE;
 use crate::refusal::{Refusal, Result};
 use crate::state::State;
-use crate::{copies, scheduling};
+use crate::{copies, federation, scheduling};
 
 /// A command, field or value that older releases do not know.
 #[derive(Debug, Clone, Copy)]
@@ -20,6 +20,15 @@ pub(crate) struct Feature {
 
 /// The features above the initial version, newest first.
 const FEATURES: &[Feature] = &[
+    Feature {
+        name: "federation upstreams and policies",
+        version: model::version::V2,
+        is_used_by: |command| match command {
+            Command::PutPolicy(it) => federation::selection(&it.definition).is_some(),
+            Command::PutParameter(it) => it.component.starts_with(federation::UPSTREAM),
+            _ => false,
+        },
+    },
     Feature {
         name: "scheduled messages",
         version: model::version::V2,

@@ -25,6 +25,7 @@ pub mod arguments;
 pub mod checks;
 pub mod deduplication;
 pub mod effective;
+pub mod federation;
 pub mod interval;
 pub mod json;
 pub mod limits;

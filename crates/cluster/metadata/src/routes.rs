@@ -11,7 +11,6 @@
 //! Readers therefore see a consistent snapshot without locking.
 
 mod direct;
-pub(crate) mod federation;
 mod headers;
 mod hop;
 mod index;
@@ -23,6 +22,7 @@ mod walk;
 
 pub mod content;
 pub mod exchange;
+pub mod federation;
 pub mod near_match;
 pub mod targets;
 pub mod trace;

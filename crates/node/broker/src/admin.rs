@@ -7,6 +7,7 @@ mod browse;
 mod delayed;
 mod groups;
 mod journals;
+mod links;
 mod member_health;
 mod moves;
 mod rebalance_lock;
@@ -24,13 +25,13 @@ use std::time::Duration;
 
 use admin_api::browse::{BrowseError, BrowseQuery, BrowsedMessage, Page};
 use admin_api::cluster_stats::NodeNames;
+use admin_api::links::LinkStatus;
 use admin_api::member_health::ClusterHealth;
 use admin_api::members::MemberChangeResult;
 use admin_api::moves::{MoveRequest, MoveStatus};
 use admin_api::request::{
     AdminRequest, Answer, Drain, Forget, Nodes, NodesExt as _, Payload as _, SyncMetadata,
 };
-use admin_api::shovels::ShovelStatus;
 use admin_api::stats_query::StatsQuery;
 use admin_api::view::message::{
     FetchedMessage, GetMode, GetRequest, PeekedMessage, PublishRequest,
@@ -94,7 +95,7 @@ impl AdminBackend {
     }
 
     fn check_shovel(&self, state: &State, command: Command) -> Result<Command, Refusal> {
-        admin_api::shovels::check(state, command, self.node.gateway.node_limits().shovels_per_vhost)
+        admin_api::links::check(state, command, admin_api::AdminApi::link_limit(self))
     }
 
     /// Returns the metadata leader that is to forget `node`. A leader cannot forget itself, so a
@@ -532,8 +533,12 @@ impl admin_api::AdminApi for AdminBackend {
         Box::pin(moves::status(&self.node, id, cancel))
     }
 
-    fn local_shovels(&self) -> Vec<ShovelStatus> {
-        self.node.shovels.list()
+    fn link_limit(&self) -> Option<u64> {
+        self.node.gateway.node_limits().shovels_per_vhost
+    }
+
+    fn local_links(&self) -> Vec<LinkStatus> {
+        self.node.links.list()
     }
 
     fn force_shrink(&self, queue: QueueId, node: NodeId) -> BoxFuture<'_, MemberChangeResult> {

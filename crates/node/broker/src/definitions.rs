@@ -59,10 +59,6 @@ impl DefinitionFiles {
                 serde_json::from_str(&json).map_err(|error| describe(&path, error))?;
             let plan = plan_import(&State::new(), &body, None, INTERNAL_USER, false);
             plan.map_err(|error| describe(&path, error.reason))?;
-            // A node that has run with these definitions must not stop at an upgrade.
-            if !config.data_dir.join("journal").exists() {
-                check_federation(&body).map_err(|error| describe(&path, error))?;
-            }
             for (key, value) in body {
                 match (joined.get_mut(&key), value) {
                     (Some(Value::Array(all)), Value::Array(more)) => all.extend(more),
@@ -130,21 +126,6 @@ impl DefinitionFiles {
             backend.submit_imported(command, INTERNAL_USER).await?;
         }
         Ok(skipped)
-    }
-}
-
-/// Fails if the definitions contain a federation upstream, which is not supported.
-///
-/// An import through the API skips the upstream and says so in its response. An import at startup has
-/// no response, so consumers would wait unnoticed for messages that never arrive.
-fn check_federation(body: &JsonObject) -> Result<(), String> {
-    let mut parameters = body.get("parameters").and_then(Value::as_array).into_iter().flatten();
-    match parameters.find(|parameter| parameter["component"] == "federation-upstream") {
-        Some(upstream) => Err(format!(
-            "the upstream {} needs federation, which is not supported; replace it with a shovel",
-            upstream["name"]
-        )),
-        None => Ok(()),
     }
 }
 

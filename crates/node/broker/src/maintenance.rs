@@ -64,7 +64,7 @@ pub(crate) async fn drain(node: &Node) -> Result<DrainReport, Refusal> {
     );
     node.maintenance.send_replace(true);
     // The supervisor follows the metadata. Shovels settle their messages before connections close.
-    node.shovels.wait_for_handover().await;
+    node.links.wait_for_handover().await;
     let connections = node.gateway.connections.close(CLOSE_REASON, |_| true);
     let (leaders_moved, failed_transfers) = node.members.transfer_leaders(|_| true).await;
     drop(guard);

@@ -13,14 +13,13 @@ use converter::Converter;
 use futures_util::future::BoxFuture;
 use gateway::context::{GatewayContext, ReplicaHealth};
 use journal::journal::Journal;
+use links::supervisor::Supervisor;
 use metadata::objects::queue::Queue;
 use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::address::qualified_node_name;
 use model::id::QueueId;
 use mover::Mover;
-use mover::shovel::budget::NodeBudget;
-use mover::shovel::supervisor::Supervisor;
 use queue_shard::command::{Batch, Command};
 use queue_shard::router::Router;
 use queue_shard::shards::Shards;
@@ -82,7 +81,7 @@ pub(crate) struct Node {
     pub(crate) reconciler: Arc<Reconciler>,
     /// Moves and replays messages.
     pub(crate) mover: Mover,
-    pub(crate) shovels: Supervisor,
+    pub(crate) links: Supervisor,
     /// The node number assigned by the cluster: `None` until the node has caught up in this boot.
     pub(crate) number: watch::Receiver<Option<u16>>,
     pub(crate) journal: Arc<Journal>,
@@ -118,23 +117,6 @@ impl Node {
         let text =
             "this node has not caught up with its cluster yet; use another node or try again";
         self.number.borrow().map(drop).ok_or_else(|| Refusal::unavailable(text))
-    }
-
-    /// Runs this node's share of the shovels. Their connection IDs need the node number.
-    pub(crate) async fn run_shovels(self: Arc<Self>) {
-        let is_joined = self.number.clone().wait_for(Option::is_some).await.is_ok();
-        // Without a supervisor the node takes no lease, so other nodes run its share.
-        if self.config.shovels_suspended {
-            tracing::warn!("this node runs no shovels, because shovels.suspended is set");
-        } else if is_joined {
-            let (gateway, name) =
-                (Arc::clone(&self.gateway), qualified_node_name(&self.config.node.name));
-            let (memory, sockets) = (self.memory.shovels.clone(), self.sockets.clone());
-            let budget = NodeBudget::new(memory, sockets, self.config.limits.message_size);
-            self.shovels
-                .run(gateway, budget, name, |state: &State| cluster_name(state, &self.config))
-                .await;
-        }
     }
 
     /// Warns if `default_queue_type` was set after the default virtual host had been created.

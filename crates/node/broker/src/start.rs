@@ -620,7 +620,7 @@ impl RunningNode {
         // This node could not finish a repair, and would leave the queue with one copy fewer.
         reconciler_task.abort();
         drop(reconciler_task.await);
-        node.shovels.stop().await;
+        node.links.stop().await;
         node.mover.stop().await;
         let reason = "broker forced connection closure with reason 'shutdown'";
         node.gateway.connections.close(reason, |_| true);

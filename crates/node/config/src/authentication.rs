@@ -34,8 +34,7 @@ impl Settings {
             if let Some(entry) = ChainEntry::parse(text) {
                 chain.push(entry);
             } else {
-                let allowed = "internal, http, oauth2, internal+http, http+internal, \
-                               oauth2+internal or oauth2+http";
+                let allowed = "internal, http, ldap or oauth2, or one of them followed by +internal, +http or +ldap";
                 reject("auth.backends", &format!("{text:?} is not {allowed}"));
             }
         }
@@ -44,11 +43,13 @@ impl Settings {
         }
         let uses = |backend| chain.iter().any(|entry| entry.uses(backend));
         let http = uses(Backend::Http).then(|| self.http_backend(&chain, reject));
+        let ldap = uses(Backend::Ldap).then(|| self.ldap_backend(&chain, reject));
         let oauth2 = uses(Backend::OAuth2).then(|| self.oauth2_backend(reject));
         AuthConfig {
             chain,
             password_hashing: self.auth.password_hashing,
             http,
+            ldap,
             oauth2,
             ..AuthConfig::default()
         }

@@ -374,8 +374,8 @@ settings! {
         /// Maximum number of queues across all virtual hosts and nodes. This node refuses to
         /// declare new queues once the limit is reached.
         queues: Option<u64> = "unlimited", limit(1, 1_000_000_000), reloadable;
-        /// Maximum number of shovels in each virtual host. This node refuses to create further
-        /// shovels, and does not run those beyond the limit. Use the same value on all nodes.
+        /// Maximum number of shovels and federation links in each virtual host. This node refuses to
+        /// create further shovels, and runs none beyond the limit. Use the same value on all nodes.
         shovels_per_vhost: Option<u64> = 250, limit(0, 1_000_000_000), reloadable;
         /// Maximum size of a message body. Publishing a larger message closes the channel with
         /// 406 PRECONDITION_FAILED.
@@ -499,9 +499,12 @@ settings! {
     }
 
     shovels: Shovels in "shovels." {
-        /// Whether this node runs no shovels. They can still be listed and deleted, and other
-        /// nodes run them.
+        /// Whether this node runs no shovels and federation links. They can still be listed and
+        /// deleted, and other nodes run them.
         suspended: bool = false, FLAG;
+        /// Static shovels, as the Erlang list that `shovels` has in RabbitMQ's advanced.config. Each
+        /// runs on one of the nodes that have it.
+        definitions: Option<String> = "", OPTIONAL_TEXT, secret;
     }
 
     interceptors: Interceptors in "interceptors." {
@@ -597,8 +600,8 @@ settings! {
         /// User that clients are logged in as when they use the ANONYMOUS mechanism. "none"
         /// disables the mechanism.
         anonymous_user: String = "none", TEXT;
-        /// Authentication backends, tried in order: "internal", "http" or "oauth2". In "A+B",
-        /// backend A verifies the credentials, and backend B ("internal" or "http") supplies
+        /// Authentication backends, tried in order: "internal", "http", "ldap" or "oauth2". In
+        /// "A+B", backend A verifies the credentials, and backend B (any but "oauth2") supplies
         /// the tags and permissions.
         backends: Vec<String> = ["internal"], list(&[]);
         /// Hash function for new passwords of internal users. Existing hashes stay valid.
@@ -631,6 +634,59 @@ settings! {
         /// How long a connection remembers a decision of the HTTP backend. With 0, every
         /// published message causes a request.
         cache_ttl: Duration = "1m", millis(0, 86_400_000);
+    }
+
+    auth_ldap: AuthLdap in "auth.ldap." {
+        /// The servers of the directory, tried in turn, such as "ldaps://dc1.example.com". With
+        /// "ldap://", passwords are not encrypted unless `start_tls` is set.
+        servers: Vec<String> = [], list(&[]);
+        /// Whether "ldap://" connections switch to TLS.
+        start_tls: bool = false, FLAG;
+        /// PEM file with the CA certificates that verify the directory. If empty, those of the
+        /// system are used.
+        ca: Option<PathBuf> = "", OPTIONAL_PATH;
+        /// PEM file with a client certificate, if the directory asks for one.
+        certificate: Option<PathBuf> = "", OPTIONAL_PATH;
+        /// PEM file with the key of that certificate.
+        key: Option<PathBuf> = "", OPTIONAL_PATH;
+        /// Whether the directory's certificate is verified.
+        verify: bool = true, FLAG;
+        /// The name in the directory's certificate, if it is not the host of a server.
+        server_name: Option<String> = "", OPTIONAL_TEXT;
+        /// Time after which a server counts as unavailable.
+        timeout: Duration = "4s", millis(10, 60_000);
+        /// How long a connection remembers the result of a query. A login is remembered for at most
+        /// 5 s of this.
+        cache_ttl: Duration = "1m", millis(0, 86_400_000);
+        /// A user's DN, such as "uid=${username},ou=people,dc=example,dc=com". With
+        /// `dn_lookup_attribute`, it is the value to look up instead.
+        user_dn_pattern: String = "${username}", TEXT;
+        /// The name with which a user binds, if it is not `user_dn_pattern`.
+        user_bind_pattern: Option<String> = "", OPTIONAL_TEXT;
+        /// The attribute by which a user's DN is looked up, such as "sAMAccountName".
+        dn_lookup_attribute: Option<String> = "", OPTIONAL_TEXT;
+        /// The DN below which users are looked up.
+        dn_lookup_base: Option<String> = "", OPTIONAL_TEXT;
+        /// The DN of the account that looks users up before they bind, or "anon". With "as_user",
+        /// they bind first.
+        dn_lookup_bind: String = "as_user", TEXT;
+        /// The password of that account.
+        dn_lookup_password: Option<String> = "", OPTIONAL_TEXT, secret;
+        /// The DN of the account that runs the queries, or "anon". With "as_user", only the tag
+        /// queries can search the directory, because a user's password is not kept.
+        other_bind: String = "as_user", TEXT;
+        /// The password of that account.
+        other_password: Option<String> = "", OPTIONAL_TEXT, secret;
+        /// The DN below which nested groups are searched. If empty, `dn_lookup_base`.
+        group_lookup_base: Option<String> = "", OPTIONAL_TEXT;
+        /// The query that admits a user to a virtual host. Required if LDAP supplies permissions.
+        vhost_access_query: Option<String> = "", OPTIONAL_TEXT;
+        /// The query that grants a permission on a queue or an exchange. Required likewise.
+        resource_access_query: Option<String> = "", OPTIONAL_TEXT;
+        /// The query that further restricts the routing keys of a topic exchange.
+        topic_access_query: String = "{constant, true}", TEXT;
+        /// A query for each tag, such as "[{management, {constant, true}}]".
+        tag_queries: String = "[]", TEXT;
     }
 
     oauth2: OAuth2 in "auth.oauth2." {

@@ -20,6 +20,7 @@ pub mod error;
 pub mod files;
 mod groups;
 pub mod keys;
+mod ldap;
 pub mod rabbitmq;
 mod range;
 pub mod sources;
@@ -93,6 +94,8 @@ pub struct Config {
     pub definitions: Definitions,
     /// `shovels.suspended`
     pub shovels_suspended: bool,
+    /// `shovels.definitions`
+    pub static_shovels: Vec<metadata::objects::parameter::Parameter>,
     pub interceptors: gateway::interceptors::Interceptors,
     pub mqtt: Mqtt,
     pub web_mqtt: WebMqtt,
@@ -386,7 +389,14 @@ impl EffectiveConfig {
                 );
             }
         }
+        let static_shovels = shovels
+            .definitions
+            .as_ref()
+            .map(|it| rabbitmq::shovels::parse(it, &defaults.default_vhost));
+        let static_shovels =
+            static_shovels.transpose().inspect_err(|reason| reject("shovels.definitions", reason));
         Config {
+            static_shovels: static_shovels.unwrap_or_default().unwrap_or_default(),
             mqtt,
             web_mqtt,
             stomp,

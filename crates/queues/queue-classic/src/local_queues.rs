@@ -529,6 +529,10 @@ impl QueueType for ClassicQueues {
         self.queues.get(&id).map(|queue| queue.view(cx))
     }
 
+    fn wants_messages(&self, id: QueueId) -> Option<bool> {
+        Some(self.queues.get(&id)?.state_machine.wants_messages())
+    }
+
     fn deleted_views(&self, cx: &ShardContext) -> Vec<(Arc<str>, QueueView)> {
         let views = self.deleted.values().filter_map(|deleted| match deleted {
             Stopping(queue) | Removed(queue) => Some((queue.spec.vhost.clone(), queue.view(cx))),

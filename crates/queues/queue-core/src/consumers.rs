@@ -218,6 +218,19 @@ impl Consumers {
         }
     }
 
+    /// Whether a consumer whose priority is not negative could take a message. One that needs grants
+    /// can until it has left a request unanswered.
+    pub(crate) fn has_idle(&self) -> bool {
+        let may_grant = |it: &Consumer| {
+            it.needs_grants()
+                && !it.demand_sent
+                && it.is_unblocked()
+                && it.subscription.priority >= 0
+        };
+        self.ready_priorities.last().is_some_and(|priority| *priority >= 0)
+            || (self.awaiting_demand > 0 && self.iter().any(may_grant))
+    }
+
     pub(crate) fn has_exclusive(&self) -> bool {
         self.exclusive.is_some()
     }

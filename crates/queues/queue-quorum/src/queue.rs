@@ -621,6 +621,11 @@ impl RpcQueue for QuorumQueue {
         self.host.forget_queue(self.proxy.spec.id);
     }
 
+    fn wants_messages(&self) -> Option<bool> {
+        self.leader_term()?;
+        Some(self.replica.as_ref()?.machine().queue()?.wants_messages())
+    }
+
     fn reports_stats(&self) -> bool {
         self.leader_term().is_some() || self.is_leaderless()
     }

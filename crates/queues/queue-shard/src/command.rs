@@ -20,6 +20,7 @@ use tokio::sync::oneshot;
 use crate::browse::BrowseRequest;
 use crate::connection_handle::{ConnectionHandle, FanoutConfirm};
 use crate::credit::BaseCredit;
+use crate::demand::DemandRequest;
 use crate::forwarder::{ForwardReceipt, ForwardResult};
 use crate::groups::GroupsRequest;
 use crate::rpc::command::{Admission, ConsumerSpec, QueueCommand};
@@ -62,6 +63,8 @@ pub enum Command {
     Publish(Enqueue),
     /// Applies an operation to one queue.
     Queue(QueueId, QueueOp),
+    /// Waits for a change in the demand of one queue.
+    Demand(QueueId, DemandRequest),
     /// Starts running a queue, unless it is running already.
     Open(Box<QueueSpec>),
     /// Notifies all queues.

@@ -45,6 +45,7 @@ fn droppable_bytes(batch: &Batch) -> Option<usize> {
         }
         [
             Command::ViewAll { .. }
+            | Command::Demand(..)
             | Command::Queue(_, QueueOp::Browse(_) | QueueOp::Unacknowledged(_) | QueueOp::Groups(_)),
         ] => Some(REQUEST_OVERHEAD),
         _ => None,

@@ -29,6 +29,7 @@ pub mod conversion;
 pub mod credit;
 pub mod dead_letter;
 pub mod delivery;
+pub mod demand;
 pub mod discards;
 pub mod emptied;
 pub mod event_sink;

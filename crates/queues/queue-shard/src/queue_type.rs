@@ -68,6 +68,9 @@ pub trait QueueType: fmt::Debug + Send {
     /// The statistics of a queue, or `None` if it is not among [`QueueType::queue_ids`].
     fn view(&self, cx: &ShardContext, id: QueueId) -> Option<QueueView>;
 
+    /// See [`queue_core::queue::Queue::wants_messages`]. `None` unless this node leads or hosts the queue.
+    fn wants_messages(&self, id: QueueId) -> Option<bool>;
+
     /// See [`ShardView::deleted`](crate::view::ShardView::deleted).
     fn deleted_views(&self, _: &ShardContext) -> Vec<(Arc<str>, QueueView)> {
         Vec::new()

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use crate::command::{self, Batch, Command, ConfirmTarget, QueueOp, ShardEvent};
 use crate::confirms::{ConfirmQueue, PendingConfirms};
 use crate::context::ShardContext;
+use crate::demand::DemandWatch;
 use crate::memory::PoolKind;
 use crate::queue_type::{Enqueued, Publisher, QueueType};
 use crate::rpc::command::QueueCommand;
@@ -44,6 +45,7 @@ pub struct Shard {
     confirms: ConfirmQueue,
     /// Each waits until its LSN is durable; see [`ShardContext::batch_replies`].
     replies: VecDeque<(Lsn, (ReplyTo, Reply))>,
+    demand: DemandWatch,
     submitted_lsn: Lsn,
     stop_reply: Option<oneshot::Sender<Vec<(QueueId, Seq)>>>,
 }
@@ -58,6 +60,7 @@ impl Shard {
             type_indexes: HashMap::new(),
             confirms: ConfirmQueue::default(),
             replies: VecDeque::new(),
+            demand: DemandWatch::default(),
             submitted_lsn: Lsn::default(),
             stop_reply: None,
         }
@@ -218,6 +221,11 @@ impl Shard {
                     }
                 }
                 Command::Queue(id, op) => self.handle(id, op),
+                Command::Demand(id, request) => {
+                    let queues = &self.types[self.type_index(id)];
+                    self.demand.add(id, request);
+                    self.demand.update(id, || queues.wants_messages(id));
+                }
                 Command::Open(spec) => self.open(*spec),
                 Command::Event(event) => self.broadcast(event),
                 // Cancelled requests must cost nothing, because no limit counts them.
@@ -250,6 +258,7 @@ impl Shard {
         let index = self.type_index(id);
         if let QueueOp::Remove = op {
             self.type_indexes.remove(&id);
+            self.demand.update(id, || None);
         }
         match op {
             QueueOp::Configure(spec) if !self.types[index].accepts(&spec) => {
@@ -346,6 +355,7 @@ impl Shard {
         for id in dirty.drain(..) {
             let index = self.type_index(id);
             self.types[index].on_submitted(&mut self.cx, id, lsn);
+            self.demand.update(id, || self.types[index].wants_messages(id));
         }
         debug_assert!(self.cx.dirty.is_empty(), "a queue was marked dirty during the flush");
         self.cx.dirty = dirty;

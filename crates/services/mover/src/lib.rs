@@ -1,8 +1,5 @@
-//! Moves messages to another queue, replays dead letters to the queues that they came from, and
-//! runs [shovels](shovel). All three send through a `SendWindow`, and remove a message from its
-//! source only after its target has confirmed it.
-//!
-//! The rest of this module is about moves and replays:
+//! Moves messages to another queue, and replays dead letters to the queues that they came from. A
+//! message leaves its source only after its target has confirmed it.
 //!
 //! ```text
 //!  browse a page ─► acquire in the source ─► enqueue in the targets ─► remove the confirmed
@@ -15,11 +12,9 @@
 //! message is in its source, its target or both.
 
 mod filter;
-pub mod shovel;
 #[cfg(test)]
 mod tests;
 mod transfer;
-mod window;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -34,7 +34,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::MoveHost;
 use crate::filter::Filter;
-use crate::window::{RetryDelay, SendWindow};
+use model::send_window::{RetryDelay, SendWindow};
 
 /// Maximum messages in a batch. A batch also ends at [`Page::TARGET_BYTES`].
 pub(crate) const BATCH_MESSAGES: usize = 1024;
@@ -450,7 +450,7 @@ impl<H: MoveHost> Transfer<H> {
     /// target has confirmed it.
     async fn deliver(&mut self, copies: VecDeque<MessageCopy>) -> Result<(), Stop> {
         let (mut window, mut backoff) = (SendWindow::new(copies), Backoff::new());
-        while window.len() > 0 {
+        while !window.is_empty() {
             let mut targets: Vec<_> = window.iter().map(|copy| Arc::clone(&copy.target)).collect();
             targets.dedup_by_key(|target| target.id);
             let state = self.wait_until_allowed(&targets, &mut backoff).await?;

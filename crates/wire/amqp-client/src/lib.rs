@@ -1,4 +1,4 @@
-//! A small AMQP 0.9.1 client with one channel, for shovels and the load generator.
+//! A small AMQP 0.9.1 client with one channel, for links and the load generator.
 //!
 //! It has no task of its own. The caller repeatedly fills [`Client::output`], awaits
 //! [`Client::drive_io`] and takes events from [`Client::input`]. The broker is not trusted: whatever
@@ -79,6 +79,8 @@ pub struct Client {
     pub frame_max: u32,
     /// The product name and version that the broker reports, with `?` for a missing part.
     pub server_version: String,
+    /// The name that the broker reports for its cluster, or an empty one.
+    pub cluster_name: String,
     socket: Box<dyn Socket>,
     read_since_yield: usize,
     heartbeat: Duration,
@@ -99,6 +101,7 @@ impl Client {
             output: OutputBuffer::new(),
             frame_max: FRAME_MAX_RANGE.1,
             server_version: String::new(),
+            cluster_name: String::new(),
             socket,
             read_since_yield: 0,
             heartbeat: Duration::ZERO,
@@ -112,6 +115,7 @@ impl Client {
             return Err(Error::UNSOLICITED);
         };
         client.server_version = server_version(&start.server_properties);
+        client.cluster_name = text(&start.server_properties, "cluster_name").unwrap_or_default();
         // Nested values take far more memory than on the wire, so they are not kept while waiting.
         drop(start);
         let (mechanism, response) = match options.credentials {
@@ -268,8 +272,13 @@ impl Client {
     }
 }
 
+/// Returns the start of a property that is text.
+fn text(properties: &FieldTable, key: &str) -> Option<String> {
+    Some(format!("{:.255}", properties.inner().get(key)?.as_long_string()?.to_string()))
+}
+
 fn server_version(properties: &FieldTable) -> String {
-    let text = |key: &str| Some(properties.inner().get(key)?.as_long_string()?.to_string());
+    let text = |key: &str| text(properties, key);
     // Leveret reports its product as RabbitMQ, because some clients enable features by that name.
     if let Some(version) = text("leveret_version") {
         return format!("Leveret {version}");

@@ -92,7 +92,7 @@ impl Plan {
         plan.objects
             .extend(parameters.map(|parameter| Command::PutGlobalParameter((**parameter).clone())));
         plan.add_users(source, target, operator);
-        // A shovel starts at once, so it needs the messages and the users to be in place.
+        // A link starts at once, so it needs the messages and the users to be in place.
         for shovel in source.vhosts().flat_map(|vhost| source.parameters(&vhost.name)) {
             plan.finish.push(shovels::restore(source, shovel, &mut plan.warnings));
         }
@@ -130,8 +130,8 @@ impl Plan {
         )))
     }
 
-    /// Removes the shovels of an interrupted restore, which would consume the restored messages.
-    /// Shovels are the only parameters that the metadata stores per vhost.
+    /// Removes the shovels and upstreams of an interrupted restore, whose links would consume the restored
+    /// messages.
     fn add_shovel_deletions(&mut self, source: &State, target: &State) {
         for shovel in target.vhosts().flat_map(|vhost| target.parameters(&vhost.name)) {
             if source.parameter(&shovel.component, &shovel.vhost, &shovel.name).is_some() {

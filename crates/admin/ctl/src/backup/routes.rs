@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use admin_api::links::federation::{self, Footprint};
+use admin_api::links::{ExchangeQueue, Origin, Target};
 use admin_api::moves::MoveStatus;
-use admin_api::shovels::{ExchangeQueue, Origin, Target};
 use metadata::objects::Name;
 use metadata::objects::binding::Destination;
 use metadata::objects::exchange::SCHEDULE_EXCHANGE;
@@ -135,17 +136,21 @@ fn route<'a>(
     targets.iter().filter_map(|name| state.queue(vhost, name)).collect()
 }
 
-/// Returns the queues to which shovels may move the messages of a queue, by the ID of that queue.
+/// Returns the queues to which links may move the messages of a queue, by the ID of that queue.
 fn shovel_targets(state: &State) -> BTreeMap<u64, Vec<Arc<Queue>>> {
     let mut all: BTreeMap<u64, Vec<_>> = BTreeMap::new();
     let parameters = state.vhosts().flat_map(|vhost| state.parameters(&vhost.name));
-    for parameter in parameters {
-        let Some(spec) = shovels::parse(parameter) else { continue };
+    let shovels = parameters.filter_map(|it| Some((shovels::parse(it)?, Some(it))));
+    // Only the footprint of an exchange link has the name of its queue.
+    let links = state.vhosts().flat_map(|vhost| federation::links(state, &vhost.name, ""));
+    let links =
+        links.chain(state.locks().filter_map(|lock| Some(Footprint::from_lock(lock)?.link)));
+    for (spec, shovel) in shovels.chain(links.map(|link| (link.spec(state), None))) {
         let source = match spec.source.origin {
             Origin::Queue(queue) => queue.name,
-            Origin::Exchange { .. } => {
-                ExchangeQueue::load(state, parameter).map_or_default(|queue| queue.name)
-            }
+            Origin::Exchange { .. } => shovel
+                .and_then(|it| ExchangeQueue::load(state, it))
+                .map_or_default(|queue| queue.name),
         };
         let (exchange, key) = match &spec.destination.target {
             Target::Queue { queue, .. } => (Some(""), Some(&queue.name)),

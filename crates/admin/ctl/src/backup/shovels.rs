@@ -3,8 +3,8 @@
 //! The positions are part of the definitions, which a backup reads before any queue. Every message
 //! before a position was therefore in its destination when that was read.
 
-use admin_api::shovels::{
-    EndpointUri, ExchangeQueue, Origin, Owner, Position, ShovelSpec, StoredShovel, StreamPosition,
+use admin_api::links::{
+    EndpointUri, ExchangeQueue, LinkSpec, Origin, Owner, Position, StoredShovel, StreamPosition,
     Target, with_exported_owner,
 };
 use metadata::command::Command;
@@ -13,8 +13,8 @@ use metadata::objects::parameter::Parameter;
 use metadata::state::State;
 use model::id::QueueId;
 
-pub(super) fn parse(parameter: &Parameter) -> Option<ShovelSpec> {
-    ShovelSpec::parse(&parameter.name, &StoredShovel::from_parameter(parameter)?.definition).ok()
+pub(super) fn parse(parameter: &Parameter) -> Option<LinkSpec> {
+    LinkSpec::of_shovel(&parameter.name, &StoredShovel::from_parameter(parameter)?.definition).ok()
 }
 
 /// The virtual hosts of those `uris` that lead to this cluster.
@@ -29,7 +29,7 @@ pub(super) fn required_objects(parameter: &Parameter) -> Vec<ObjectName> {
     if let Some(Owner::Named(name)) = Owner::of(parameter) {
         objects.push(ObjectName::new("user", &name, None));
     }
-    let Some(ShovelSpec { source, destination, .. }) = parse(parameter) else { return objects };
+    let Some(LinkSpec { source, destination, .. }) = parse(parameter) else { return objects };
     let mut add_queue = |uris, name| {
         let queue = |vhost: &str| ObjectName::new("queue", name, Some(&vhost.into()));
         objects.extend(local_vhosts(uris).map(queue));

@@ -1,6 +1,6 @@
 use admin_api::browse::{BrowsedMessage, MessageState, Page};
+use admin_api::links::{Owner, Position, StoredShovel, StreamPosition};
 use admin_api::moves::MoveStatus;
-use admin_api::shovels::{Owner, Position, StoredShovel, StreamPosition};
 use amq_protocol_types::{AMQPValue, FieldTable};
 use bytes::BytesMut;
 use clap::Parser as _;

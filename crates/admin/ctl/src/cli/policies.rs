@@ -1,11 +1,11 @@
-//! Command-line definition: policies, runtime parameters and shovels.
+//! Command-line definition: policies, runtime parameters, shovels and federation.
 
 use clap::{Args, Subcommand};
 
 use super::LossOptions;
 use super::help::examples;
 
-/// Policies, runtime parameters and shovels.
+/// Policies, runtime parameters, shovels and federation.
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
 pub enum PolicyCommand {
@@ -49,7 +49,7 @@ pub enum PolicyCommand {
     /// Sets a runtime parameter of a virtual host.
     #[command(after_help = examples(&[r#"set_parameter shovel orders "$(cat shovel.json)""#]))]
     SetParameter {
-        /// `shovel`, `vhost-limits` or `operator_policy`.
+        /// `shovel`, `federation-upstream`, `federation-upstream-set`, `vhost-limits` or `operator_policy`.
         component: String,
         /// Parameter name.
         name: String,
@@ -60,7 +60,7 @@ pub enum PolicyCommand {
     },
     /// Removes a runtime parameter of a virtual host.
     ClearParameter {
-        /// `shovel`, `vhost-limits` or `operator_policy`.
+        /// `shovel`, `federation-upstream`, `federation-upstream-set`, `vhost-limits` or `operator_policy`.
         component: String,
         /// Parameter name.
         name: String,
@@ -80,6 +80,17 @@ pub enum PolicyCommand {
         name: String,
         #[command(flatten)]
         loss: LossOptions,
+    },
+    /// Lists the federation links of all virtual hosts with their state.
+    FederationStatus {
+        /// Omit the links that run without a problem.
+        #[arg(long)]
+        only_down: bool,
+    },
+    /// Restarts a federation link.
+    RestartFederationLink {
+        /// The ID that `federation_status` shows.
+        id: String,
     },
     /// Lists runtime parameters of the cluster.
     ListGlobalParameters,

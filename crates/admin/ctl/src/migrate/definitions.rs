@@ -43,13 +43,14 @@ pub(super) fn prepare(
         !matches!(name, "cluster_name" | "internal_cluster_id") && !is_state_parameter(name)
     });
     section(&mut definitions, "parameters").retain(|entry| {
-        let is_shovel = entry["component"] == "shovel";
-        if is_shovel {
+        let component = text(entry, "component");
+        let is_link = ["shovel", "federation-upstream"].contains(&component);
+        if is_link {
             let detail = "not imported, because it would compete with the one on RabbitMQ; \
                           delete it there, then create it on Leveret";
-            findings.push(Finding::about(Level::Warning, "shovel", &queues::key(entry), detail));
+            findings.push(Finding::about(Level::Warning, component, &queues::key(entry), detail));
         }
-        !is_shovel
+        !is_link
     });
     // Without a type, a queue would get the default type of its virtual host.
     for entry in section(&mut definitions, "queues") {

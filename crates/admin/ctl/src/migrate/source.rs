@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use admin_api::shovels::{EndpointUri, RemoteUri};
+use admin_api::links::{EndpointUri, RemoteUri};
 use serde_json::Value;
 use ureq::http::Uri;
 

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::time::{Duration, UNIX_EPOCH};
 
-use admin_api::shovels::Fingerprint;
+use admin_api::links::Fingerprint;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use ureq::http::Method;

@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::time::{Duration, Instant};
 
-use admin_api::shovels::{EndpointUri, Fingerprint, RemoteUri, STREAM_OFFSET};
+use admin_api::links::{EndpointUri, Fingerprint, RemoteUri, STREAM_OFFSET};
 use amq_protocol::protocol::{AMQPClass, basic};
 use amq_protocol_types::AMQPValue;
 use amqp_client::{Client, Event, Options};

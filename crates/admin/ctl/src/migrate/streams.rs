@@ -4,7 +4,7 @@
 //! entries that are not messages. The end of a stream is therefore found by reading its last
 //! messages, and the stream is copied once its shovel has reached that offset.
 
-use admin_api::shovels::Fingerprint;
+use admin_api::links::Fingerprint;
 
 use super::queues::Queue;
 use super::state::Record;

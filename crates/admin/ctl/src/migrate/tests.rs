@@ -4,7 +4,7 @@ use std::net::TcpListener;
 use std::thread;
 use std::time::Duration;
 
-use admin_api::shovels::Fingerprint;
+use admin_api::links::Fingerprint;
 use serde_json::{Value, json};
 
 use super::check::{self, Finding, Inventory, Level};
@@ -256,7 +256,7 @@ fn rehearsal_reads_only_queues_that_cannot_lose_a_returned_message() {
     assert_eq!(warnings.matches("not sampled").count(), 7, "{warnings}");
     assert!(warnings.contains("become redelivered"), "{warnings}");
     let parameter = rehearsal::shovel_parameter(&key("q"), &Queue(depth(3)), "amqp://r", 3);
-    let spec = admin_api::shovels::ShovelSpec::parse("s", &parameter["value"]).unwrap();
+    let spec = admin_api::links::LinkSpec::of_shovel("s", &parameter["value"]).unwrap();
     assert!(spec.source.keeps_messages && spec.source.prefetch == 3);
 }
 

@@ -30,14 +30,15 @@ use admin_api::body::definitions::{
     ImportProgress, ImportResult, Parameter, SkippedDefinition, skip_reason_of_policy_key,
 };
 use admin_api::body::with_fields;
+use admin_api::links::{SHOVEL, StoredShovel};
 use admin_api::shared_subscriptions::{is_transient_group, is_transient_membership};
-use admin_api::shovels::{COMPONENT as SHOVEL, StoredShovel};
 use admin_api::{AdminApi, from_json, version};
 use axum::http::{HeaderMap, StatusCode, header};
 use futures_util::future::BoxFuture;
 use memchr::memmem;
 use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers};
 use metadata::copies::is_mirroring_key;
+use metadata::federation::{UPSTREAM, UPSTREAM_SET};
 use metadata::limits::Limits;
 use metadata::object_name::ObjectName;
 use metadata::objects::Name;
@@ -65,7 +66,7 @@ use super::permissions::{PermissionBody, TopicPermissionBody};
 use super::router::{BodyKind, Route, handler};
 use super::users::NewUser;
 use super::vhosts::VhostMetadata;
-use super::{limits, parameters, permissions, policies, shovels, users, vhosts};
+use super::{federation, limits, parameters, permissions, policies, shovels, users, vhosts};
 use crate::clock::now_ms;
 use crate::http::body::{JsonObject, decode, missing_field};
 use crate::http::error::{ApiError, ApiResult};
@@ -104,6 +105,8 @@ enum Section {
     Queues,
     Bindings,
 }
+
+const PREMATURE: &str = "the upgrade has not been finalised";
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -486,7 +489,7 @@ pub fn plan_import(
         *queues.entry(Name::clone(vhost)).or_default() += 1;
     }
     plan.commands.sort_by_key(|command| match command {
-        // Shovels start at once, and declare the queues that they do not find.
+        // Links start at once, and declare the queues that they do not find.
         Command::PutParameter(_) => 1,
         // Objects may have been declared before their limit was lowered.
         Command::PutVhostLimit { vhost, limit, value } => {
@@ -682,6 +685,9 @@ fn add_parameter(
     let (component, name) = (text_field(entry, "component")?, text_field(entry, "name")?);
     let object = name_entry(Section::Parameters, entry, Some(vhost));
     let value = entry.get("value").cloned().unwrap_or_default();
+    let unchanged =
+        state.parameter(&component, vhost, &name).filter(|old| old.value["definition"] == value);
+    let owner = || shovels::imported_owner(entry, unchanged.map(AsRef::as_ref));
     match (component.as_str(), &value) {
         ("vhost-limits", Value::Object(values)) => {
             add_limits(commands, vhost, decode(values)?)?;
@@ -693,13 +699,21 @@ fn add_parameter(
         }
         (SHOVEL, _) => match shovels::validate(&name, &value) {
             Ok(_) => {
-                let old = shovels::find(state, vhost, &name).filter(|old| old.definition == value);
-                let owner = shovels::imported_owner(entry, old.as_ref())?;
-                let shovel = StoredShovel::new(value.clone(), owner, old.as_ref(), now_ms());
+                let old = unchanged.and_then(|old| StoredShovel::from_parameter(old));
+                let shovel = StoredShovel::new(value.clone(), owner()?, old.as_ref(), now_ms());
                 commands.push(Command::PutParameter(shovel.into_parameter(vhost, &name)));
             }
             Err(reason) => skipped.push(skip(object, reason)),
         },
+        (UPSTREAM | UPSTREAM_SET, _) if state.version() < V2 => {
+            skipped.push(skip(object, PREMATURE));
+        }
+        (UPSTREAM | UPSTREAM_SET, _) => {
+            match federation::parameter([&component, vhost, &name], &value, owner()?.as_ref()) {
+                Ok(parameter) => commands.push(Command::PutParameter(parameter)),
+                Err(reason) => skipped.push(skip(object, reason)),
+            }
+        }
         // A parameter of an unsupported plugin must not fail the whole import.
         _ => {
             let reason = format!("{component} parameters are not supported");
@@ -731,7 +745,8 @@ fn retain_supported(
         policy.apply_to = ApplyTo::ClassicQueues;
     }
     policy.definition.retain(|key, _| {
-        let premature = is_premature(key).then_some("the upgrade has not been finalised");
+        let premature = (is_premature(key) || (key.starts_with(UPSTREAM) && state.version() < V2))
+            .then_some(PREMATURE);
         let found = premature.or_else(|| skip_reason_of_policy_key(key));
         if let Some(reason) = found {
             let part = ObjectName { label: format!("{key} of {}", object.label), ..object.clone() };

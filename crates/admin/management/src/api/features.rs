@@ -35,8 +35,6 @@ pub(super) fn routes() -> Vec<Route> {
         Route::new(Access::Management, handler!(list_used_deprecated)),
         Route::new(Access::Management, handler!(list_unsupported))
             .alias("/trace-files")
-            .alias("/federation-links")
-            .alias("/federation-links/{vhost}")
             .alias("/traces")
             .alias("/traces/{vhost}")
             .alias("/stream/connections")

@@ -11,10 +11,11 @@
 use std::cmp::Reverse;
 
 use admin_api::body::loss::{Loss, QueueLoss};
-use admin_api::shovels::{COMPONENT as SHOVEL, ExchangeQueue, ShovelSpec};
+use admin_api::links::{ExchangeQueue, LinkSpec, SHOVEL};
 use admin_api::stats_query::StatsQuery;
 use admin_api::view::queue::{QueueState, QueueStats};
 use metadata::command::Command;
+use metadata::federation::{UPSTREAM, UPSTREAM_SET};
 use metadata::limits::Limits;
 use metadata::objects::queue::Queue;
 use metadata::state::State;
@@ -22,7 +23,7 @@ use serde_json::Value;
 
 use super::context::RequestContext;
 use super::policies::dry_run;
-use super::{definitions, deletion, exchanges, groups, policies, queues};
+use super::{definitions, deletion, exchanges, federation, groups, policies, queues};
 use crate::clock::now_ms;
 use crate::http::error::{ApiError, ApiResult};
 
@@ -144,6 +145,23 @@ async fn assess(cx: &RequestContext, removal: Removal) -> ApiResult<Assessment> 
         Removal::DeleteOperatorPolicy if cx.param("component") == Some(SHOVEL) => {
             return Ok(of_shovel(cx, vhost, name).await);
         }
+        Removal::DeleteOperatorPolicy
+            if let Some(component @ (UPSTREAM | UPSTREAM_SET)) = cx.param("component") =>
+        {
+            vec![Command::DeleteParameter {
+                component: component.into(),
+                vhost: vhost.into(),
+                name: name.into(),
+            }]
+        }
+        Removal::SetOperatorPolicy if cx.param("component") == Some(UPSTREAM_SET) => {
+            let set = federation::parameter(
+                [UPSTREAM_SET, vhost, name],
+                cx.body.get("value").unwrap_or_default(),
+                None,
+            );
+            set.map(Command::PutParameter).into_iter().collect()
+        }
         _ if cx.param("component").is_some_and(|it| it != "operator_policy") => Vec::new(),
         Removal::Purge if !deletion::is_partial_purge(cx, queues::find(cx, vhost, name)?) => {
             let queue = queues::find(cx, vhost, name)?;
@@ -199,7 +217,9 @@ async fn assess(cx: &RequestContext, removal: Removal) -> ApiResult<Assessment> 
             _ => tokio::task::coop::consume_budget().await,
         }
     }
-    Ok(of_settings(cx, &after).await)
+    let mut assessment = of_settings(cx, &after).await;
+    assessment.queues.extend(federation::loss(cx, &after).await);
+    Ok(assessment)
 }
 
 async fn of_queue(cx: &RequestContext, queue: &Queue, loss: fn(&QueueStats) -> u64) -> Assessment {
@@ -212,7 +232,7 @@ async fn of_shovel(cx: &RequestContext, vhost: &str, name: &str) -> Assessment {
     let shovel = cx.state.parameter(SHOVEL, vhost, name);
     let saved = shovel.and_then(|shovel| ExchangeQueue::load(&cx.state, shovel));
     let Some(ExchangeQueue { name, shovel }) = saved else { return Assessment::default() };
-    let spec = ShovelSpec::parse(&shovel.name, &shovel.value["definition"]);
+    let spec = LinkSpec::of_shovel(&shovel.name, &shovel.value["definition"]);
     let Ok(uri) = spec.map(|mut spec| spec.source.uris.remove(0)) else { return <_>::default() };
     // The URI may name a virtual host whose queues the user must not count.
     if uri.remote.is_some() || !cx.can_view_vhost(&uri.vhost) {

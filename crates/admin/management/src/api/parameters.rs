@@ -1,9 +1,10 @@
 //! `/parameters` and `/global-parameters`.
 
 use admin_api::body::definitions::{Parameter, ParameterValue};
+use admin_api::links::{Owner, SHOVEL, redacted_definition};
 use admin_api::response;
-use admin_api::shovels::{COMPONENT as SHOVEL, Owner, StoredShovel};
 use metadata::command::Command;
+use metadata::federation::{UPSTREAM, UPSTREAM_SET};
 use metadata::objects::parameter::GlobalParameter;
 use serde_json::{Value, json};
 
@@ -11,7 +12,7 @@ use super::access::Access;
 use super::context::RequestContext;
 use super::loss::Removal;
 use super::router::{Route, handler};
-use super::{limits, policies, shovels};
+use super::{federation, limits, policies, shovels};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
@@ -67,7 +68,7 @@ async fn get(cx: RequestContext) -> ApiResult {
 
 /// The parameters of a virtual host, for listings and exports. Includes limits and operator
 /// policies, which RabbitMQ models as parameters. Only administrators and the owner of a shovel
-/// get the credentials in its URIs.
+/// or an upstream get the credentials in its URIs.
 pub(super) fn vhost_parameters(cx: &RequestContext, vhost: &str) -> Vec<Parameter> {
     let mut items = Vec::new();
     let limits = limits::vhost_limits(cx, vhost);
@@ -77,12 +78,16 @@ pub(super) fn vhost_parameters(cx: &RequestContext, vhost: &str) -> Vec<Paramete
     items.extend(cx.state.operator_policies(vhost).map(|policy| {
         parameter("operator_policy", vhost, &policy.name, json!(policies::settings(policy)))
     }));
-    items.extend(cx.state.parameters(vhost).filter_map(|stored| {
-        let shovel = StoredShovel::from_parameter(stored)?;
-        let is_trusted = cx.user.is_administrator() || shovel.owner == Some(Owner::new(&cx.user));
-        let definition = if is_trusted { shovel.definition } else { shovel.redacted_definition() };
-        let owner = shovel.owner.map(|owner| json!(owner.exported(&cx.state)));
-        Some(Parameter { owner, ..parameter(SHOVEL, vhost, &stored.name, definition) })
+    items.extend(cx.state.parameters(vhost).map(|stored| {
+        let owner = Owner::of(stored);
+        let is_trusted = cx.user.is_administrator() || owner == Some(Owner::new(&cx.user));
+        let definition = if is_trusted {
+            stored.value["definition"].clone()
+        } else {
+            redacted_definition(stored)
+        };
+        let owner = owner.map(|owner| json!(owner.exported(&cx.state)));
+        Parameter { owner, ..parameter(&stored.component, vhost, &stored.name, definition) }
     }));
     items
 }
@@ -94,8 +99,8 @@ pub(super) fn parameter(component: &str, vhost: &str, name: &str, value: Value) 
 
 /// Sets a parameter to `value`.
 ///
-/// The component is `shovel`, `vhost-limits` or `operator_policy`. The last two need an
-/// administrator.
+/// The component is `shovel`, `federation-upstream`, `federation-upstream-set`, `vhost-limits` or
+/// `operator_policy`. The last two need an administrator.
 #[utoipa::path(put, path = "/parameters/{component}/{vhost}/{name}", request_body = ParameterValue,
     responses((status = 201), (status = 204)))]
 async fn put(cx: RequestContext) -> ApiResult {
@@ -112,6 +117,9 @@ async fn put(cx: RequestContext) -> ApiResult {
             Ok(ApiResponse::for_put(cx.submit(command).await?))
         }
         (SHOVEL, _) => shovels::put(&cx, vhost, name, value.clone()).await,
+        (UPSTREAM | UPSTREAM_SET, _) => {
+            federation::put(&cx, [component, vhost, name], &value).await
+        }
         // Other parameters would have no effect. RabbitMQ refuses those of missing plugins too.
         _ => Err(validation_error(&format!("component {component} not found"))),
     }
@@ -127,9 +135,23 @@ async fn delete(cx: RequestContext) -> ApiResult {
             cx.require_administrator()?;
             policies::remove_operator(&cx, vhost, name).await
         }
-        SHOVEL => shovels::remove(&cx, vhost, name).await,
-        _ => Err(ApiError::missing_in("Parameter", vhost, name)),
+        SHOVEL => remove(&cx, "Shovel", [component, vhost, name]).await,
+        _ => remove(&cx, "Parameter", [component, vhost, name]).await,
     }
+}
+
+/// Deletes a stored parameter, which an error calls `kind`. The caller checks access to `vhost`.
+pub(super) async fn remove(
+    cx: &RequestContext,
+    kind: &str,
+    [component, vhost, name]: [&str; 3],
+) -> ApiResult {
+    cx.state
+        .parameter(component, vhost, name)
+        .ok_or_else(|| ApiError::missing_in(kind, vhost, name))?;
+    let (component, vhost, name) = (component.into(), vhost.into(), name.into());
+    cx.submit(Command::DeleteParameter { component, vhost, name }).await?;
+    Ok(ApiResponse::NoContent)
 }
 
 /// 400 for an invalid parameter, in RabbitMQ's format.

@@ -24,6 +24,7 @@ use super::access::Access;
 use super::browse::read_page;
 use super::context::RequestContext;
 use super::discards::may_read;
+use super::federation;
 use super::replicas::resolve_node;
 use super::router::{Route, handler};
 use crate::clock::now_ms;
@@ -62,7 +63,7 @@ pub(super) fn routes() -> Vec<Route> {
 /// Lists what needs attention, with cause and remedy.
 ///
 /// Users without the `monitoring` tag get only the problems of queues in their virtual hosts, and
-/// `publishers_blocked` during an alarm; policymakers also get those of shovels. The result can be
+/// `publishers_blocked` during an alarm; policymakers also get those of shovels and federation. The result can be
 /// 30 seconds old, unless `fresh=true`. With `vhost` and `queue`, it covers only that queue.
 #[utoipa::path(get, path = "/problems", params(("fresh" = Option<bool>, Query),
     ("vhost" = Option<String>, Query), ("queue" = Option<String>, Query)),
@@ -140,7 +141,12 @@ async fn stop_check(cx: RequestContext) -> ApiResult {
 fn visible_problems(cx: &RequestContext, findings: &Findings) -> Vec<Problem> {
     let mut problems = findings.problems(cx.user.is_monitor(), |vhost| cx.can_view_vhost(vhost));
     if cx.authorize(Access::MonitoringOrPolicymaker).is_err() {
-        problems.retain(|problem| problem.object.kind != ProblemObjectType::Shovel);
+        problems.retain(|problem| {
+            !matches!(
+                problem.object.kind,
+                ProblemObjectType::Shovel | ProblemObjectType::Federation
+            )
+        });
     }
     problems
 }
@@ -313,7 +319,11 @@ async fn collect_facts(node: &dyn AdminApi, rates: &Rates) -> Facts {
         let stats = &stats.queues.get(&queue.id)?.stats;
         Some((queue.id, backlog::throughput(&rates.history(), queue.id, stats)?))
     });
+    let mut failing_links =
+        federation::describe(node, &state, state.vhosts().map(|it| &*it.name), &shovels);
+    failing_links.retain(federation::has_problem);
     Facts {
+        failing_links,
         throughput: throughput.collect(),
         now_ms: started_at_ms,
         state,

@@ -147,6 +147,7 @@ fn modules() -> Vec<Module> {
         ("health", super::health::routes),
         ("journals", super::journals::routes),
         ("limits", super::limits::routes),
+        ("federation", super::federation::routes),
         ("links", super::links::routes),
         ("messages", super::messages::routes),
         ("moves", super::moves::routes),

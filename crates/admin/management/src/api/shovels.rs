@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use admin_api::AdminApi;
 use admin_api::body::definitions::Parameter;
 use admin_api::body::messages::Shovel;
-use admin_api::request::{NodesExt as _, RestartShovel, Shovels};
-use admin_api::shovels::{
-    COMPONENT, EndpointUri, Owner, ShovelProgress, ShovelSpec, ShovelStatus, StoredShovel,
+use admin_api::links::{
+    EndpointUri, LEASE_PREFIX, LinkKind, LinkProgress, LinkSpec, LinkStatus, Owner, SHOVEL,
+    StoredShovel, redacted_definition,
 };
+use admin_api::request::{NodesExt as _, RestartShovel, Shovels};
 use admin_api::stats_query::StatsQuery;
 use chrono::DateTime;
 use metadata::command::Command;
@@ -45,11 +46,23 @@ pub(super) fn routes() -> Vec<Route> {
     responses((status = 200, body = Vec<Shovel>)))]
 async fn list(cx: RequestContext) -> ApiResult {
     let vhosts = cx.visible_vhosts(cx.param("vhost"))?;
-    let mut reported = BTreeMap::new();
+    let (mut reported, mut items, suspension) = (BTreeMap::new(), Vec::new(), OnceCell::new());
     for status in collect(&*cx.node).await {
-        reported.insert((status.vhost.clone(), status.name.clone()), status);
+        match status.kind.clone() {
+            LinkKind::Shovel => {
+                reported.insert((status.vhost.clone(), status.name.clone()), status);
+            }
+            // One whose virtual host is missing must still be seen to fail.
+            LinkKind::StaticShovel(definition)
+                if cx.param("vhost").is_none_or(|it| it == status.vhost)
+                    && cx.can_view_vhost(&status.vhost) =>
+            {
+                let timestamp = timestamp(status.since_ms);
+                items.push(Shovel::new(status, timestamp, &definition));
+            }
+            LinkKind::StaticShovel(_) | LinkKind::Federation { .. } => {}
+        }
     }
-    let (mut items, suspension) = (Vec::new(), OnceCell::new());
     // The metadata decides which shovels exist: a node may still report one that was deleted.
     for parameter in vhosts.iter().flat_map(|vhost| cx.state.parameters(&vhost.name)) {
         let Some(stored) = StoredShovel::from_parameter(parameter) else { continue };
@@ -58,24 +71,28 @@ async fn list(cx: RequestContext) -> ApiResult {
             status
         } else {
             let reason = suspension.get_or_init(|| describe_suspension(&cx)).await.clone();
-            let progress = ShovelProgress { reason, ..ShovelProgress::default() };
+            let progress = LinkProgress { reason, ..LinkProgress::default() };
             let (vhost, name) = key;
-            ShovelStatus { vhost, name, since_ms: now_ms(), progress, ..ShovelStatus::default() }
+            LinkStatus { vhost, name, since_ms: now_ms(), progress, ..LinkStatus::default() }
         };
-        let since = i64::try_from(status.since_ms).ok().and_then(DateTime::from_timestamp_millis);
-        let timestamp = since.unwrap_or_default().format("%Y-%m-%d %-H:%M:%S").to_string();
+        let timestamp = timestamp(status.since_ms);
         items.push(Shovel::new(status, timestamp, &stored.definition));
     }
     list::respond(items, &cx.query)
 }
 
-/// Names the nodes that are suspended, for a shovel that no node runs. `None` if there are none.
-async fn describe_suspension(cx: &RequestContext) -> Option<String> {
+/// Formats Unix time as RabbitMQ does in the status of a link.
+pub(super) fn timestamp(ms: u64) -> String {
+    let time = i64::try_from(ms).ok().and_then(DateTime::from_timestamp_millis);
+    time.unwrap_or_default().format("%Y-%m-%d %-H:%M:%S").to_string()
+}
+
+/// Names the nodes that are suspended, for a link that no node runs. `None` if there are none.
+pub(super) async fn describe_suspension(cx: &RequestContext) -> Option<String> {
     let nodes = cx.cluster_stats(StatsQuery::NODES).await.nodes.into_values();
     let suspended = nodes.filter_map(|info| info.stats).filter(|stats| stats.shovels_suspended);
     let names = suspended.map(|stats| stats.name).collect::<Vec<_>>().join(", ");
-    (!names.is_empty())
-        .then(|| format!("no node runs the shovel; shovels are suspended on {names}"))
+    (!names.is_empty()).then(|| format!("no node runs it; shovels are suspended on {names}"))
 }
 
 /// Returns the parameter that defines a shovel, without the credentials in its URIs.
@@ -86,9 +103,9 @@ async fn describe_suspension(cx: &RequestContext) -> Option<String> {
 async fn get(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_visible(vhost)?;
-    let stored =
-        find(&cx.state, vhost, name).ok_or_else(|| ApiError::missing_in("Shovel", vhost, name))?;
-    let item = parameters::parameter(COMPONENT, vhost, name, stored.redacted_definition());
+    let stored = cx.state.parameter(SHOVEL, vhost, name);
+    let stored = stored.ok_or_else(|| ApiError::missing_in("Shovel", vhost, name))?;
+    let item = parameters::parameter(SHOVEL, vhost, name, redacted_definition(stored));
     Ok(list::respond_one(item, &cx.query))
 }
 
@@ -97,32 +114,45 @@ async fn get(cx: RequestContext) -> ApiResult {
 #[utoipa::path(delete, path = "/shovels/vhost/{vhost}/{name}", responses((status = 204)))]
 async fn delete(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
-    remove(&cx, vhost, name).await
+    parameters::remove(&cx, "Shovel", [SHOVEL, vhost, name]).await
 }
 
 /// Restarts a shovel, which reconnects both endpoints and resets its counters.
 #[utoipa::path(delete, path = "/shovels/vhost/{vhost}/{name}/restart", responses((status = 204)))]
 async fn restart(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
-    find(&cx.state, vhost, name).ok_or_else(|| ApiError::missing_in("Shovel", vhost, name))?;
+    let is_static = |it: &LinkStatus| {
+        matches!(it.kind, LinkKind::StaticShovel(_)) && it.vhost == vhost && it.name == name
+    };
+    if find(&cx.state, vhost, name).is_none() && !collect(&*cx.node).await.iter().any(is_static) {
+        return Err(ApiError::missing_in("Shovel", vhost, name));
+    }
+    restart_link(&cx, "shovel", vhost, name).await
+}
+
+pub(super) async fn restart_link(
+    cx: &RequestContext,
+    kind: &str,
+    vhost: &str,
+    name: &str,
+) -> ApiResult {
     let request = RestartShovel { vhost: vhost.to_owned(), name: name.to_owned() };
     if !cx.node.collect(request).await.contains(&true) {
         return Err(ApiError::unavailable(format!(
-            "shovel '{name}' in vhost '{vhost}' is not running on any reachable node; it starts as \
+            "{kind} '{name}' in vhost '{vhost}' is not running on any reachable node; it starts as \
              soon as a node takes it over"
         )));
     }
-    tracing::info!(target: "audit", by = cx.actor.as_str(), vhost, shovel = name, "restart shovel");
+    tracing::info!(target: "audit", by = cx.actor.as_str(), vhost, shovel = name, "restart {kind}");
     Ok(ApiResponse::NoContent)
 }
 
-/// Collects the shovels of all nodes that respond.
-pub(super) async fn collect(node: &dyn AdminApi) -> Vec<ShovelStatus> {
-    // Most clusters have no shovels, and need not ask their nodes.
+/// Collects the shovels and federation links of all nodes that respond.
+pub(super) async fn collect(node: &dyn AdminApi) -> Vec<LinkStatus> {
+    // Most clusters have no links, and need not ask their nodes. Static and removed ones have only locks.
     let state = node.state();
-    let has_shovels =
-        |vhost: &str| state.parameters(vhost).any(|parameter| &*parameter.component == COMPONENT);
-    if state.vhosts().any(|vhost| has_shovels(&vhost.name)) {
+    let has_parameters = state.vhosts().any(|vhost| state.parameters(&vhost.name).next().is_some());
+    if has_parameters || state.locks().any(|lock| lock.id.starts_with(LEASE_PREFIX)) {
         node.collect(Shovels).await.concat()
     } else {
         Vec::new()
@@ -130,13 +160,13 @@ pub(super) async fn collect(node: &dyn AdminApi) -> Vec<ShovelStatus> {
 }
 
 pub(super) fn find(state: &State, vhost: &str, name: &str) -> Option<StoredShovel> {
-    StoredShovel::from_parameter(state.parameter(COMPONENT, vhost, name)?)
+    StoredShovel::from_parameter(state.parameter(SHOVEL, vhost, name)?)
 }
 
 /// Validates the name and definition of a shovel. The error contains no credentials.
-pub(super) fn validate(name: &str, definition: &Value) -> Result<ShovelSpec, String> {
+pub(super) fn validate(name: &str, definition: &Value) -> Result<LinkSpec, String> {
     validate_name("shovel", name.to_owned()).map_err(|error| error.reason)?;
-    ShovelSpec::parse(name, definition)
+    LinkSpec::of_shovel(name, definition)
 }
 
 /// Creates or replaces a shovel, which the user then owns. The caller checks access to `vhost`.
@@ -168,9 +198,9 @@ pub(super) async fn put(
 /// must neither lift the restrictions of an owner, nor replace it with a new user of its name.
 pub(super) fn imported_owner(
     entry: &JsonObject,
-    old: Option<&StoredShovel>,
+    old: Option<&metadata::objects::parameter::Parameter>,
 ) -> ApiResult<Option<Owner>> {
-    let invalid = |_| ApiError::bad_request("the owner of a shovel must be a user name");
+    let invalid = |_| ApiError::bad_request("the owner of a parameter must be a user name");
     let exported = entry
         .get("owner")
         .filter(|owner| !owner.is_null())
@@ -178,11 +208,11 @@ pub(super) fn imported_owner(
         .transpose()
         .map_err(invalid)?;
     let is_kept = |old: &Owner| exported.as_ref().is_none_or(|new| new.name() == old.name());
-    Ok(old.and_then(|old| old.owner.clone()).filter(is_kept).or(exported))
+    Ok(old.and_then(Owner::of).filter(is_kept).or(exported))
 }
 
 /// Checks that a user who is not an administrator may use `uri`.
-fn authorize_uri(cx: &RequestContext, uri: &EndpointUri) -> Result<(), String> {
+pub(super) fn authorize_uri(cx: &RequestContext, uri: &EndpointUri) -> Result<(), String> {
     let (user, vhost) = (cx.username(), uri.vhost.as_str());
     if let Some(remote) = &uri.remote {
         // These files could give the user the identity of the node.
@@ -199,14 +229,4 @@ fn authorize_uri(cx: &RequestContext, uri: &EndpointUri) -> Result<(), String> {
     } else {
         Err(format!("user \"{user}\" may not connect to vhost \"{vhost}\""))
     }
-}
-
-/// Deletes a shovel. The caller checks access to `vhost`.
-pub(super) async fn remove(cx: &RequestContext, vhost: &str, name: &str) -> ApiResult {
-    cx.state
-        .parameter(COMPONENT, vhost, name)
-        .ok_or_else(|| ApiError::missing_in("Shovel", vhost, name))?;
-    let (component, vhost, name) = (COMPONENT.into(), vhost.into(), name.into());
-    cx.submit(Command::DeleteParameter { component, vhost, name }).await?;
-    Ok(ApiResponse::NoContent)
 }

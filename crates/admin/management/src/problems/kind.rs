@@ -70,6 +70,7 @@ pub(crate) enum ProblemKind {
     ShovelsSuspended,
     ShovelStalled,
     ShovelSkippedMessages,
+    FederationStalled,
     CertificateExpired,
     CertificateExpiring,
     StopNotAssessed,
@@ -170,6 +171,7 @@ impl ProblemKind {
             Self::SetAsideStoreFull => "set-aside.html#limits",
             Self::RetainedStoreFull => "problems.html#make-room-for-retained-messages",
             Self::StreamMessagesMissed => "streams.html#limit-its-size-and-age",
+            Self::FederationStalled => "federation.html#check-a-link",
             Self::ShovelsSuspended | Self::ShovelStalled | Self::ShovelSkippedMessages => {
                 "shovels.html#check-restart-or-delete-a-shovel"
             }
@@ -193,7 +195,7 @@ impl ProblemKind {
     #[expect(clippy::too_many_lines, reason = "an arm for each problem")]
     pub(super) fn description(self) -> KindDescription {
         use ProblemObjectType::{
-            Cluster, Connection, Exchange, Journal, Node, Queue, Shovel, Vhost,
+            Cluster, Connection, Exchange, Federation, Journal, Node, Queue, Shovel, Vhost,
         };
         use ProblemSeverity::{Critical, Warning};
         let (severity, object, title, remedy, command) = match self {
@@ -644,6 +646,14 @@ impl ProblemKind {
                 "Raise the retention limits of the source stream, or speed up the destination. \
                  Restart the shovel to reset the count.",
                 "shovel_status --vhost={vhost}",
+            ),
+            Self::FederationStalled => (
+                Warning,
+                Federation,
+                "Messages do not arrive through",
+                "Fix the reported reason. The link then resumes by itself, unless the reason asks \
+                 for a restart.",
+                "federation_status --only-down",
             ),
             Self::CertificateExpired => {
                 (Critical, Node, "Expired certificate on", CERTIFICATE_REMEDY, "")

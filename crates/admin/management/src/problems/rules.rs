@@ -6,11 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use admin_api::body::federation::FederationStatus;
 use admin_api::body::journals::JournalHealth;
 use admin_api::cluster_stats::{ClusterStats, NodeInfo, NodeNames, QueueInfo, QueuePlacement};
+use admin_api::links::LinkStatus;
 use admin_api::member_health::{ClusterHealth, MemberHealth};
 use admin_api::set_aside;
-use admin_api::shovels::{COMPONENT, ShovelState, ShovelStatus};
 use admin_api::view::consumer::{ConsumerActivity, ConsumerInfo};
 use admin_api::view::discards::SeriesReport;
 use admin_api::view::node::{FillingQueue, ListenerCertificates, NodeStats, RemoteNodeStatus};
@@ -64,7 +65,8 @@ pub(crate) struct Facts {
     pub(crate) health: ClusterHealth,
     pub(crate) lost_members: BTreeSet<QueueId>,
     pub(crate) copies: Vec<NodeCopies>,
-    pub(crate) shovels: Vec<ShovelStatus>,
+    pub(crate) shovels: Vec<LinkStatus>,
+    pub(crate) failing_links: Vec<FederationStatus>,
     /// The merged series that [`discards::query`] selects, newest first.
     pub(crate) discards: Vec<SeriesReport>,
     /// Only for queues that have a backlog and enough history.
@@ -124,7 +126,7 @@ pub(crate) fn evaluate(facts: &Facts) -> Findings {
     check_nodes(facts, &mut findings);
     check_metadata(facts, &mut findings);
     check_journals(facts, &mut findings);
-    check_shovels(facts, &mut findings);
+    super::links::check(facts, &mut findings);
     discards::check(facts, &mut findings);
     for (queue, target) in &facts.queues {
         if let Some(info) = facts.stats.queues.get(&queue.id) {
@@ -158,7 +160,7 @@ pub(crate) fn has_lost_member(state: &State, queue: &Queue, lost: &BTreeSet<Queu
         })
 }
 
-fn alarm_kind(resource: &str) -> ProblemKind {
+pub(super) fn alarm_kind(resource: &str) -> ProblemKind {
     if resource == "memory" { ProblemKind::MemoryAlarm } else { ProblemKind::DiskAlarm }
 }
 
@@ -423,31 +425,6 @@ fn check_journals(facts: &Facts, findings: &mut Findings) {
         let object = ProblemExample::named(&journal.name).with_detail(info.summary());
         let root = facts.failure_of(info.members.iter().map(|member| &*member.name));
         findings.add_consequence(root, kind, reasons.join(" "), object);
-    }
-}
-
-fn check_shovels(facts: &Facts, findings: &mut Findings) {
-    let alarm = active_alarms(&facts.local, &facts.others).first().map(|(_, it)| alarm_kind(it));
-    for ShovelStatus { vhost, name, progress, .. } in &facts.shovels {
-        if facts.state.parameter(COMPONENT, vhost, name).is_none() {
-            continue;
-        }
-        let object = ProblemExample { vhost: Some(vhost.clone()), ..ProblemExample::named(name) };
-        if progress.skipped > 0 {
-            let cause = "The source stream removed messages before the shovel had read them.";
-            let example = object.clone().with_detail(format!("{} skipped", progress.skipped));
-            findings.add(ProblemKind::ShovelSkippedMessages, cause, example);
-        }
-        let Some(reason) = &progress.reason else { continue };
-        let cause = match progress.state {
-            ShovelState::Running => "The shovel is connected, but cannot forward its messages.",
-            ShovelState::Starting | ShovelState::Terminated => {
-                "The source or the destination of the shovel has failed."
-            }
-        };
-        let root = alarm.filter(|_| progress.state == ShovelState::Running);
-        let object = object.with_detail(reason.clone());
-        findings.add_consequence(root, ProblemKind::ShovelStalled, cause, object);
     }
 }
 

@@ -72,7 +72,7 @@ async fn vhost_export_can_be_imported_into_another_vhost() {
 }
 
 #[tokio::test]
-async fn import_skips_federation_and_mirroring_keys_of_policies() {
+async fn import_skips_mirroring_keys_and_federation_before_the_upgrade_is_final() {
     let api = test_api();
     let policy = |name, definition| json!({"vhost": "/", "name": name, "pattern": "", "definition": definition});
     let policies = [
@@ -119,7 +119,7 @@ async fn imported_queue_keeps_its_type_despite_the_default() {
 async fn import_reports_conflicting_and_unsupported_objects() {
     let api = populated_api().await;
     let changed = json!({
-        "parameters": [{"component": "federation-upstream", "vhost": "/", "name": "s", "value": {}}],
+        "parameters": [{"component": "other", "vhost": "/", "name": "s", "value": {}}],
         "queues": [
             {"name": "q", "vhost": "/", "durable": true, "arguments": {"x-max-length": 6}},
             {"name": "new", "vhost": "/", "durable": true},
@@ -127,11 +127,8 @@ async fn import_reports_conflicting_and_unsupported_objects() {
     });
     let response = api.post("definitions", changed).await;
     assert_eq!(response.status, 200);
-    assert_eq!(response.json["skipped"][0]["object"], "parameter 'federation-upstream/s'");
-    assert_eq!(
-        response.json["skipped"][0]["reason"],
-        "federation-upstream parameters are not supported"
-    );
+    assert_eq!(response.json["skipped"][0]["object"], "parameter 'other/s'");
+    assert_eq!(response.json["skipped"][0]["reason"], "other parameters are not supported");
     assert_eq!(response.json["skipped"][1]["object"], "queue 'q'");
     assert_eq!(response.json["skipped"][1]["vhost"], "/");
     assert_eq!(api.get("queues").await.names(), ["new", "q"]);

@@ -8,11 +8,11 @@ use std::time::Duration;
 use admin_api::AdminApi;
 use admin_api::browse::{BrowseError, BrowseQuery, BrowsedMessage, Page};
 use admin_api::cluster_stats::NodeNames;
+use admin_api::links::{LinkStatus, check};
 use admin_api::member_health::{ClusterHealth, NodeProgress, ReplicaProgress};
 use admin_api::members::{MemberChangeOutcome, MemberChangeResult, MemberError};
 use admin_api::moves::{MoveRequest, MoveState, MoveStatus};
 use admin_api::request::{AdminRequest, Answer, Nodes as _, Payload as _};
-use admin_api::shovels::{ShovelStatus, check};
 use admin_api::stats_query::StatsQuery;
 use admin_api::view::connection::ConnectionInfo;
 use admin_api::view::message::{
@@ -93,7 +93,7 @@ struct Inner {
     offsets: BTreeMap<QueueId, BTreeMap<String, u64>>,
     /// The ID of a move is its index.
     moves: Vec<MoveStatus>,
-    shovels: Vec<ShovelStatus>,
+    shovels: Vec<LinkStatus>,
     tap_batch: message::tap::TapBatch,
     polled_taps: Vec<message::tap::TapSpec>,
     connections: Vec<ConnectionInfo>,
@@ -819,7 +819,11 @@ impl AdminApi for FakeNode {
         Box::pin(async move { self.apply_offset_command(queue, command) })
     }
 
-    fn local_shovels(&self) -> Vec<ShovelStatus> {
+    fn link_limit(&self) -> Option<u64> {
+        None
+    }
+
+    fn local_links(&self) -> Vec<LinkStatus> {
         let inner = self.inner.lock();
         inner.shovels.iter().filter(|status| status.node == LOCAL_NAME).cloned().collect()
     }

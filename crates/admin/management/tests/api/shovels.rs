@@ -1,7 +1,7 @@
 //! Shovel parameters, status, definitions, metrics and problems.
 
 use admin_api::AdminApi as _;
-use admin_api::shovels::{COMPONENT, ShovelProgress, ShovelState, StoredShovel, refusals};
+use admin_api::links::{LinkProgress, LinkState, SHOVEL, StoredShovel, refusals};
 use admin_api::view::node::NodeStats;
 use admin_api::view::report::NodeReport;
 use model::id::NodeId;
@@ -23,13 +23,13 @@ async fn put(api: &TestApi, name: &str, source_uri: &str) -> TestResponse {
 
 fn owner(api: &TestApi, name: &str) -> Option<String> {
     let state = api.node.state();
-    let shovel = StoredShovel::from_parameter(state.parameter(COMPONENT, "/", name).unwrap());
+    let shovel = StoredShovel::from_parameter(state.parameter(SHOVEL, "/", name).unwrap());
     shovel.unwrap().owner.map(|owner| owner.name().to_owned())
 }
 
-fn progress(state: ShovelState, reason: Option<&str>) -> ShovelProgress {
+fn progress(state: LinkState, reason: Option<&str>) -> LinkProgress {
     let reason = reason.map(str::to_owned);
-    ShovelProgress { state, reason, pending: 2, forwarded: 7, ..ShovelProgress::default() }
+    LinkProgress { state, reason, pending: 2, forwarded: 7, ..LinkProgress::default() }
 }
 
 #[tokio::test]
@@ -146,10 +146,10 @@ async fn suspension_explains_a_shovel_that_no_node_runs() {
         NodeStats { name: "leveret@b".into(), shovels_suspended: true, ..NodeStats::default() };
     api.node
         .add_node("leveret@b", NodeReport { node: Some(stats), ..NodeReport::empty(NodeId(2)) });
-    let reason = "no node runs the shovel; shovels are suspended on leveret@b";
+    let reason = "no node runs it; shovels are suspended on leveret@b";
     assert_eq!(api.get("shovels").await.json[0]["reason"], reason);
     assert!(api.get("problems?fresh=true").await.text.contains("shovels_suspended"));
-    api.node.report_shovel(LOCAL_NAME, "s", progress(ShovelState::Running, None));
+    api.node.report_shovel(LOCAL_NAME, "s", progress(LinkState::Running, None));
     assert_eq!(api.get("shovels").await.json[0]["reason"], json!(null));
 }
 
@@ -157,7 +157,7 @@ async fn suspension_explains_a_shovel_that_no_node_runs() {
 async fn status_has_the_fields_of_rabbitmq_in_every_state() {
     let api = test_api();
     put(&api, "s", REMOTE).await;
-    api.node.report_shovel(LOCAL_NAME, "deleted", progress(ShovelState::Running, None));
+    api.node.report_shovel(LOCAL_NAME, "deleted", progress(LinkState::Running, None));
     let listed = api.get("shovels/%2F").await;
     assert_eq!(listed.names(), ["s"]);
     assert_eq!(listed.json[0]["state"], "starting");
@@ -167,9 +167,9 @@ async fn status_has_the_fields_of_rabbitmq_in_every_state() {
          dest_protocol:s dest_queue:s pending:n forwarded:n remaining:s remaining_unacked:s",
     );
     for (state, reason, expected) in [
-        (ShovelState::Running, None, json!(["running", "running", null])),
-        (ShovelState::Running, Some("full"), json!(["running", "blocked", "full"])),
-        (ShovelState::Terminated, Some("down"), json!(["terminated", "running", "down"])),
+        (LinkState::Running, None, json!(["running", "running", null])),
+        (LinkState::Running, Some("full"), json!(["running", "blocked", "full"])),
+        (LinkState::Terminated, Some("down"), json!(["terminated", "running", "down"])),
     ] {
         api.node.report_shovel("leveret@b", "s", progress(state, reason));
         let shovel = api.get("shovels").await.json[0].clone();
@@ -198,7 +198,7 @@ async fn shovel_is_restarted_and_deleted() {
     let api = test_api();
     for path in ["parameters/shovel/%2F/s", "shovels/vhost/%2F/s"] {
         put(&api, "s", REMOTE).await;
-        api.node.report_shovel(LOCAL_NAME, "s", progress(ShovelState::Running, None));
+        api.node.report_shovel(LOCAL_NAME, "s", progress(LinkState::Running, None));
         assert_eq!(api.delete("shovels/vhost/%2F/s/restart").await.status, 204);
         assert_eq!(api.get("shovels").await.json[0]["state"], "starting");
         assert_eq!(api.delete(path).await.status, 204);
@@ -238,8 +238,8 @@ async fn import_applies_shovels_last_and_skips_unsupported_ones() {
 #[tokio::test]
 async fn metrics_cover_the_local_shovels() {
     let api = test_api();
-    api.node.report_shovel(LOCAL_NAME, "s", progress(ShovelState::Running, Some("full")));
-    api.node.report_shovel("leveret@b", "other", progress(ShovelState::Running, None));
+    api.node.report_shovel(LOCAL_NAME, "s", progress(LinkState::Running, Some("full")));
+    api.node.report_shovel("leveret@b", "other", progress(LinkState::Running, None));
     let text = api.scrape("/metrics").await.text;
     for line in [
         r#"rabbitmq_shovel_dynamic{status="running"} 1"#,
@@ -262,9 +262,9 @@ async fn stalled(api: &TestApi) -> Option<Value> {
 async fn stalled_shovel_is_a_problem_for_users_who_may_see_its_status() {
     let api = test_api();
     put(&api, "s", REMOTE).await;
-    api.node.report_shovel(LOCAL_NAME, "s", progress(ShovelState::Running, None));
+    api.node.report_shovel(LOCAL_NAME, "s", progress(LinkState::Running, None));
     assert_eq!(stalled(&api).await, None);
-    for state in [ShovelState::Running, ShovelState::Terminated] {
+    for state in [LinkState::Running, LinkState::Terminated] {
         api.node.report_shovel(LOCAL_NAME, "s", progress(state, Some("why")));
         let problem = stalled(&api).await.unwrap();
         assert_eq!(problem["examples"], json!([{"vhost": "/", "name": "s", "detail": "why"}]));

@@ -315,9 +315,8 @@ async fn limits_and_parameters_are_set_and_cleared() {
     );
     assert_eq!(api.delete("user-limits/guest/max-channels").await.status, 204);
 
-    let response =
-        api.put("parameters/federation-upstream/%2F/s", json!({"value": {"uri": "amqp://"}})).await;
-    let refused = "Validation failed\n\ncomponent federation-upstream not found\n";
+    let response = api.put("parameters/other/%2F/s", json!({"value": {"uri": "amqp://"}})).await;
+    let refused = "Validation failed\n\ncomponent other not found\n";
     assert_eq!(response.refusal(), (400, refused));
     assert_eq!(api.get("parameters").await.json, json!([]));
     assert_eq!(api.put("global-parameters/g", json!({"value": [1]})).await.status, 201);

@@ -10,7 +10,6 @@ use super::ErrorBody;
 
 /// Prefixes of the policy keys that an import skips, each with the reason.
 const UNSUPPORTED_POLICY_KEYS: &[(&str, &str)] = &[
-    ("federation-", "federation is not supported"),
     ("queue-master-locator", "use queue-leader-locator"),
     ("shards-per-node", "the sharding plugin is not supported"),
     ("routing-key", "the sharding plugin is not supported"),
@@ -124,14 +123,15 @@ pub struct LimitValue {
 /// A parameter of a virtual host.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct Parameter {
-    /// `shovel`, `vhost-limits` or `operator_policy`. An import skips others.
+    /// `shovel`, `federation-upstream`, `federation-upstream-set`, `vhost-limits` or `operator_policy`. An
+    /// import skips others.
     pub component: String,
     /// Absent in the definitions of a single virtual host.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub vhost: Option<String>,
     pub name: String,
     pub value: Value,
-    /// The user who created a shovel without being an administrator.
+    /// The user who created a shovel or an upstream without being an administrator.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub owner: Option<Value>,
 }
@@ -146,7 +146,7 @@ pub struct Parameter {
 ))]
 pub struct ParameterValue {
     /// Any value except null. For `operator_policy` it is the body of a policy, for `vhost-limits`
-    /// the limits by name, and for `shovel` the keys that the manual lists.
+    /// the limits by name, and for shovels and federation what the manual describes.
     pub value: Value,
 }
 

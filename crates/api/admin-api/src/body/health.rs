@@ -197,6 +197,7 @@ pub enum ProblemObjectType {
     Connection,
     Shovel,
     Exchange,
+    Federation,
 }
 
 impl fmt::Display for ProblemObjectType {

@@ -8,8 +8,10 @@ use serde_json::{Map, Value};
 use utoipa::ToSchema;
 
 use super::NumberOrText;
+use crate::links::{
+    LinkKind, LinkSpec, LinkState, LinkStatus, Origin, Target, UnforwardableMessage,
+};
 use crate::response;
-use crate::shovels::{Origin, ShovelSpec, ShovelState, ShovelStatus, Target, UnforwardableMessage};
 
 response! {
     /// The AMQP properties of a message. Strings have at most 255 bytes.
@@ -80,25 +82,25 @@ response! {
     /// The status of a shovel. Its counters restart when the shovel restarts or moves to another
     /// node.
     #[derive(Deserialize)]
-    pub struct Shovel(status: ShovelStatus, timestamp: String, definition: &Value) {
+    pub struct Shovel(status: LinkStatus, timestamp: String, definition: &Value) {
         #[serde(flatten)]
-        endpoints: Option<ShovelEndpoints> = ShovelSpec::parse(&status.name, definition)
+        endpoints: Option<ShovelEndpoints> = LinkSpec::of_shovel(&status.name, definition)
             .ok()
             .map(|spec| ShovelEndpoints::new(&spec, definition)),
         vhost: String = status.vhost,
         name: String = status.name,
-        /// Always `dynamic`.
-        r#type: String = "dynamic".into(),
+        /// `static` for a shovel from the configuration, otherwise `dynamic`.
+        r#type: String = if status.kind == LinkKind::Shovel { "dynamic" } else { "static" }.into(),
         /// The node that runs the shovel; empty if no node reports it.
         node: String = status.node,
         /// When the counters started, in milliseconds since the Unix epoch; 0 if `node` is empty.
         started_at: u64 = status.started_ms,
-        state: ShovelState = status.progress.state,
+        state: LinkState = status.progress.state,
         /// When the state last changed, in UTC, such as `2026-12-25 0:07:50`.
         timestamp: String = timestamp,
         /// `blocked` if the shovel is running but cannot forward messages, otherwise `running`.
         blocked_status: String = match (status.progress.state, &status.progress.reason) {
-            (ShovelState::Running, Some(_)) => "blocked".into(),
+            (LinkState::Running, Some(_)) => "blocked".into(),
             _ => "running".into(),
         },
         /// Messages that have been received and are not yet confirmed.
@@ -132,7 +134,7 @@ response! {
 response! {
     /// The source and destination of a shovel.
     #[derive(Deserialize)]
-    pub struct ShovelEndpoints(spec: &ShovelSpec, definition: &Value) {
+    pub struct ShovelEndpoints(spec: &LinkSpec, definition: &Value) {
         /// `amqp091` or `local`.
         src_protocol: String = definition["src-protocol"].as_str().unwrap_or("amqp091").into(),
         /// `amqp091` or `local`.
@@ -152,7 +154,7 @@ response! {
 }
 
 /// The queue, the exchange and the key of the source.
-fn source_names(spec: &ShovelSpec) -> [Option<&String>; 3] {
+fn source_names(spec: &LinkSpec) -> [Option<&String>; 3] {
     match &spec.source.origin {
         Origin::Queue(queue) => [Some(&queue.name), None, None],
         Origin::Exchange { name, binding_key, .. } => [None, Some(name), Some(binding_key)],
@@ -160,7 +162,7 @@ fn source_names(spec: &ShovelSpec) -> [Option<&String>; 3] {
 }
 
 /// The queue, the exchange and the key of the destination.
-fn destination_names(spec: &ShovelSpec) -> [Option<&String>; 3] {
+fn destination_names(spec: &LinkSpec) -> [Option<&String>; 3] {
     match &spec.destination.target {
         Target::Queue { queue, .. } => [Some(&queue.name), None, None],
         Target::Exchange { name, routing_key } => [None, name.as_ref(), routing_key.as_ref()],

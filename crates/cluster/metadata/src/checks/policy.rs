@@ -13,7 +13,7 @@ use crate::pattern::Matcher;
 use crate::refusal::{Refusal, Result};
 use crate::scheduling::{self, Key};
 use crate::state::CompiledPolicy;
-use crate::{copies, deduplication, interval, placement, spelling};
+use crate::{copies, deduplication, federation, interval, placement, spelling};
 
 /// The values accepted for a policy key.
 #[derive(Clone, Copy)]
@@ -161,6 +161,9 @@ const SETTINGS: &[Setting] = &[
     mirroring("ha-sync-batch-size", Positive, "ha-sync-batch-size value"),
     mirroring("ha-promote-on-shutdown", OneOf(PROMOTION_MODES), "ha-promote-on-shutdown value"),
     mirroring("ha-promote-on-failure", OneOf(PROMOTION_MODES), "ha-promote-on-failure value"),
+    setting(federation::UPSTREAM, Text, "federation upstream name"),
+    setting(federation::UPSTREAM_SET, Text, "federation upstream set name"),
+    setting(federation::UPSTREAM_PATTERN, Text, "federation upstream pattern name"),
     setting("x-journal", Text, "journal name").not_quorum().not_stream(),
 ];
 
@@ -211,6 +214,7 @@ fn check_definition(definition: &Map<String, Value>, operator: bool) -> Result<(
     let Some((first, _)) = unknown.first() else {
         check_retry(definition)?;
         copies::check_policy(definition)?;
+        federation::check_policy(definition)?;
         return scheduling::check_policy(definition);
     };
     let known = SETTINGS.iter().map(|it| it.key).chain(scheduling::KEYS.iter().map(Key::name));

@@ -79,4 +79,7 @@ pub struct StoredLogin {
     pub has_scopes: bool,
     /// The user's tags and IP address, if the HTTP backend authorises it.
     pub http: Option<(Vec<String>, String)>,
+    /// The user's tags and DN, if a directory authorises it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ldap: Option<(Vec<String>, String)>,
 }

@@ -4,33 +4,36 @@ use amq_protocol_types::{AMQPValue, FieldTable};
 
 use crate::arguments;
 use crate::objects::Name;
-use crate::routes::content::Content;
 
 /// The number of federation links that a message may cross. Required.
-pub(crate) const MAX_HOPS_KEY: &str = "x-max-hops";
+pub const MAX_HOPS_KEY: &str = "x-max-hops";
+pub const DOWNSTREAM_NAME_KEY: &str = "x-downstream-name";
+pub const DOWNSTREAM_VHOST_KEY: &str = "x-downstream-vhost";
+/// The header to which each link that a message crosses prepends an entry.
+pub const HOPS_HEADER: &str = "x-received-from";
 
 /// Decides which messages may be federated to one downstream.
-#[derive(Debug, Clone)]
-pub(crate) struct HopFilter {
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HopFilter {
     max_hops: usize,
     downstream_cluster: Option<Name>,
     downstream_vhost: Option<Name>,
 }
 
 impl HopFilter {
-    pub(crate) fn new(table: &FieldTable) -> Self {
+    /// `table` has the arguments of the exchange.
+    pub fn new(table: &FieldTable) -> Self {
         let name = |key| arguments::string(table, key).map(|name| Name::from(&*name));
         let max_hops = arguments::integer(table, MAX_HOPS_KEY);
         Self {
             max_hops: max_hops.and_then(|hops| hops.try_into().ok()).unwrap_or(0),
-            downstream_cluster: name("x-downstream-name"),
-            downstream_vhost: name("x-downstream-vhost"),
+            downstream_cluster: name(DOWNSTREAM_NAME_KEY),
+            downstream_vhost: name(DOWNSTREAM_VHOST_KEY),
         }
     }
 
-    /// Each link that a message crosses adds an entry to its `x-received-from` header.
-    pub(crate) fn allows(&self, content: &dyn Content) -> bool {
-        let header = content.headers().and_then(|headers| headers.inner().get("x-received-from"));
+    pub fn allows(&self, headers: Option<&FieldTable>) -> bool {
+        let header = headers.and_then(|headers| headers.inner().get(HOPS_HEADER));
         let Some(AMQPValue::FieldArray(hops)) = header else { return true };
         let hops = hops.as_slice();
         hops.len() < self.max_hops && !hops.iter().any(|hop| self.is_downstream(hop))

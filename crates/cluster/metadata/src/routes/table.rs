@@ -110,7 +110,7 @@ impl BindingTable {
             }),
             Self::Fanout(hops) => sink.add_hops(hops),
             Self::FederationUpstream(hops, filter) => {
-                if filter.allows(content) {
+                if filter.allows(content.headers()) {
                     sink.add_hops(hops);
                 }
             }

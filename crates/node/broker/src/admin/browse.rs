@@ -182,7 +182,12 @@ pub(super) async fn call_local<T>(
     op: QueueOp,
     reply_rx: oneshot::Receiver<T>,
 ) -> Option<T> {
-    let command = Command::Queue(queue.id, op);
+    post_local(node, queue, Command::Queue(queue.id, op))?;
+    timeout(QUEUE_TIMEOUT, reply_rx).await.ok()?.ok()
+}
+
+/// Returns `None` if the queue is in a journal pair that another node runs.
+pub(super) fn post_local(node: &Node, queue: &Queue, command: Command) -> Option<()> {
     // The published state may be older than the state by which the probe was routed.
     match node.metadata_store.with_locked_state(|state| journal_owner(state, queue)) {
         None => node.shards.post(queue.id, Batch::single(command)),
@@ -191,7 +196,7 @@ pub(super) async fn call_local<T>(
         }
         Some(_) => return None,
     }
-    timeout(QUEUE_TIMEOUT, reply_rx).await.ok()?.ok()
+    Some(())
 }
 
 /// Copies the message, so that the page does not keep whole journal records in memory.

@@ -29,7 +29,7 @@ use raft::group::GroupId;
 use tokio::time::timeout;
 
 use crate::admin::{
-    browse, delayed, groups, journals, member_health, reconciliation, report, retained,
+    browse, delayed, groups, journals, links, member_health, reconciliation, report, retained,
 };
 use crate::node::Node;
 use crate::{maintenance, reload, reset};
@@ -296,9 +296,12 @@ fn handle_request(node: &Node, request: AdminRequest) -> BoxFuture<'_, Bytes> {
                 it.reply(Ok(node.mover.status(ConnectionId(it.id), it.cancel)))
             }
             AdminRequest::PollTap(it) => it.reply(node.totals.taps.poll(&it.spec)),
-            AdminRequest::Shovels(it) => it.reply(Ok(node.shovels.list())),
+            AdminRequest::Shovels(it) => it.reply(Ok(node.links.list())),
             AdminRequest::RestartShovel(it) => {
-                it.reply(Ok(node.shovels.restart(&it.vhost, &it.name)))
+                it.reply(Ok(node.links.restart(&it.vhost, &it.name)))
+            }
+            AdminRequest::Demand(it) => {
+                it.reply(Ok(links::demand_local(node, it.queue, it.known).await))
             }
             AdminRequest::SyncMetadata(it) => {
                 it.reply(node.metadata_store.submit(Command::barrier()).await.map(drop))

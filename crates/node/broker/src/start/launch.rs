@@ -14,12 +14,12 @@ use gateway::context::{GatewayConfig, GatewayContext};
 use journal::position::SyncTracker;
 use journal::recovery::Recovery;
 use journal_pair::active::PairContext;
+use links::supervisor::Supervisor;
 use metadata::state::State;
 use model::address::qualified_node_name;
 use model::id::{QueueId, Seq};
 use model::time::Millis;
 use mover::Mover;
-use mover::shovel::supervisor::Supervisor;
 use queue_classic::ClassicQueue;
 use queue_shard::body_cache::MemoryUsage;
 use queue_shard::command::{Batch, Command as ShardCommand};
@@ -170,7 +170,7 @@ impl OpenedStorage {
             members,
             reconciler,
             mover: Mover::new(qualified_node_name(&config.node.name)),
-            shovels: Supervisor::default(),
+            links: Supervisor::default(),
             report_turns: ReportTurns::default(),
             gateway,
             config_file: self.config_file.clone(),
@@ -344,7 +344,7 @@ fn start_tasks(
         spawn_critical("resource monitor", failed, monitor),
         spawn_critical("storage monitor", failed, crate::limits::storage::run(shared())),
         spawn_critical("backlog monitor", failed, crate::limits::backlogs::run(shared())),
-        spawn_critical("shovel supervisor", failed, shared().run_shovels()),
+        spawn_critical("link supervisor", failed, shared().run_links()),
         spawn_critical("alarm forwarder", failed, alarm_forwarder),
         spawn_critical("ballast", failed, ballast::maintain(data_dir())),
         spawn_critical(

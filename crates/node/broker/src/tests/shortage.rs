@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use admin_api::AdminApi;
-use admin_api::shovels::StoredShovel;
+use admin_api::links::StoredShovel;
 use amq_protocol_types::{AMQPValue, FieldTable};
 use client_api::request::{
     Binding, Consume, Delivery, Event, ExchangeDeclare, Flow, Outcome, Publish, PublishOptions,
@@ -367,7 +367,7 @@ async fn a_shovel_waits_for_a_marked_destination_even_if_that_prefers_a_nack() {
         let shovel = StoredShovel::new(definition, None, None, 0);
         scenario.submit(Command::PutParameter(shovel.into_parameter("/", "s"))).await;
 
-        let reason = || scenario.node().shovels.list().pop().and_then(|it| it.progress.reason);
+        let reason = || scenario.node().links.list().pop().and_then(|it| it.progress.reason);
         let is_blocked = async || reason().is_some_and(|text| text.contains("queue 'target')"));
         assert!(until(is_blocked).await, "{:?}", reason());
         assert_eq!(scenario.ready("target").await, MARKED_MESSAGES);

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use admin_api::AdminApi;
+use admin_api::links::{LinkProgress, LinkState, Owner, StoredShovel};
 use admin_api::request::{CloseConnection, NodesExt as _};
-use admin_api::shovels::{Owner, ShovelProgress, ShovelState, StoredShovel};
 use admin_api::stats_query::StatsQuery;
 use amq_protocol_types::AMQPValue;
 use metadata::access::password;
@@ -55,14 +55,14 @@ fn shovel(name: &str, uri: &str, owner: Option<&str>) -> Command {
     Command::PutParameter(shovel.into_parameter("/", name))
 }
 
-async fn await_progress(fixture: &Fixture, predicate: impl Fn(&ShovelProgress) -> bool) {
-    let list = || fixture.running.node.shovels.list();
+async fn await_progress(fixture: &Fixture, predicate: impl Fn(&LinkProgress) -> bool) {
+    let list = || fixture.running.node.links.list();
     let is_met = until(async || list().iter().any(|status| predicate(&status.progress))).await;
     assert!(is_met, "{:?}", list());
 }
 
 async fn await_running(fixture: &Fixture) {
-    await_progress(fixture, |progress| progress.state == ShovelState::Running).await;
+    await_progress(fixture, |progress| progress.state == LinkState::Running).await;
 }
 
 async fn await_reason(fixture: &Fixture, text: &str) {
@@ -71,7 +71,7 @@ async fn await_reason(fixture: &Fixture, text: &str) {
 }
 
 fn restart(fixture: &Fixture) {
-    assert!(fixture.running.node.shovels.restart("/", "s"));
+    assert!(fixture.running.node.links.restart("/", "s"));
 }
 
 #[tokio::test]
@@ -88,7 +88,7 @@ async fn closed_end_counts_no_failed_delivery_and_logs_in_again() {
     submit(&fixture, shovel("s", AS_USER, None)).await;
 
     for name in [DESTINATION, SOURCE] {
-        await_progress(&fixture, |now| now.state == ShovelState::Running && now.pending == 1).await;
+        await_progress(&fixture, |now| now.state == LinkState::Running && now.pending == 1).await;
         let connections = backend.cluster_stats(StatsQuery::CONNECTIONS).await.connections;
         let listed = connections.iter().find(|connection| connection.name == name).unwrap();
         assert_eq!((&*listed.user, &*listed.vhost, listed.channels), ("u", "/", 1));
@@ -162,7 +162,7 @@ async fn shovel_stops_with_its_owner_and_a_new_user_of_that_name_does_not_revive
         let fixture = Fixture::start().await;
         put_user(&fixture, "secret", "policymaker", ".*").await;
         submit(&fixture, shovel("s", uri, Some("u"))).await;
-        await_progress(&fixture, |progress| progress.state != ShovelState::Starting).await;
+        await_progress(&fixture, |progress| progress.state != LinkState::Starting).await;
         put_user(&fixture, "secret", "management", ".*").await;
         await_reason(&fixture, "no longer has the policymaker tag").await;
         assert!(until(async || fixture.running.node.gateway.connections.count() == 0).await);

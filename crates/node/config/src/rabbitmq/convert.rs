@@ -400,10 +400,12 @@ fn backend<'a>(input: &Input<'a>, key: &str, role: &str) -> Converted<&'a str> {
     let module = candidates.iter().find_map(|name| input.get(name));
     let module = module.ok_or_else(|| format!("{key} names no backend for authentication"))?;
     match module.trim_start_matches("rabbit_auth_backend_") {
-        name @ ("internal" | "http" | "oauth2") => Ok(name),
+        name @ ("internal" | "http" | "ldap" | "oauth2") => Ok(name),
         "oauth" => Ok("oauth2"),
         "cache" if key != CACHED => backend(input, CACHED, role),
-        _ => Err(format!("the backend {module} is not supported; use internal, http or oauth2")),
+        _ => Err(format!(
+            "the backend {module} is not supported; use internal, http, ldap or oauth2"
+        )),
     }
 }
 

@@ -38,6 +38,8 @@ const RENAMED: &[(&str, &str)] = &[
     ("cors_allow_origins", "cors.allow_origins"), ("cors_max_age", "cors.max_age"),
     ("strict_transport_security", "hsts.policy"), ("extra_scopes_source", "additional_scopes_key"),
     ("key_config.jwks_url", "jwks_uri"), ("key_config.jwks_uri", "jwks_uri"), ("key_config.algorithms", "algorithms"),
+    ("vhost_access_query", "queries.vhost_access"), ("resource_access_query", "queries.resource_access"),
+    ("topic_access_query", "queries.topic_access"), ("tag_queries", "queries.tags"),
     ("key_config.cacertfile", "https.cacertfile"), ("key_config.peer_verification", "https.verify"),
 ];
 
@@ -198,10 +200,22 @@ fn flatten(name: &str, term: &Term, line: usize, lines: &mut Vec<Line>) {
             set(".authn", &scalar(authn));
             set(".authz", &scalar(authz));
         }
+        (
+            "auth_ldap.dn_lookup_bind" | "auth_ldap.other_bind",
+            Tuple(..),
+            [Text(dn), Text(password)],
+        ) => {
+            set(".user_dn", dn);
+            set(".password", password);
+        }
+        // These keep their syntax.
+        _ if name.starts_with("auth_ldap.queries.") || name == "shovel.shovels" => {
+            set("", &term.to_string());
+        }
         // Two numbers are one value, not a key and its value.
         (_, Tuple(..), items) if items.iter().all(is_number) => set("", &scalar(term)),
         // One message covers all of their options.
-        _ if name.ends_with("tcp_listen_options") || name == "shovel.shovels" => {
+        _ if name.ends_with("tcp_listen_options") => {
             set("", &scalar(term));
         }
         (_, List(_), items @ [_, ..]) => {

@@ -9,7 +9,8 @@ const PROTOCOLS: &[(&str, &str)] =
     &[("mqtt", "1883"), ("web_mqtt", "15675"), ("stomp", "61613"), ("web_stomp", "15674")];
 
 /// The other plugins whose features are built in.
-const BUILT_IN: &str = "amqp1_0 auth_backend_cache auth_backend_http auth_backend_oauth2 \
+const BUILT_IN: &str = "amqp1_0 auth_backend_cache auth_backend_http auth_backend_ldap auth_backend_oauth2 \
+    exchange_federation federation federation_common federation_management federation_prometheus queue_federation \
     auth_mechanism_ssl consistent_hash_exchange delayed_message_exchange management \
     management_agent peer_discovery_common peer_discovery_k8s prometheus random_exchange shovel \
     shovel_management shovel_prometheus web_dispatch";

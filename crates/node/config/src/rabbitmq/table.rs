@@ -3,7 +3,7 @@
 use Rule::{Combine, Convert, Copy, Ignored, IgnoredIf, Refused, RefusedUnless, Unnecessary};
 
 use super::convert::{self, Converted, Entries};
-use super::{Input, discovery, keys};
+use super::{Input, discovery, keys, ldap};
 
 /// The treatment of a RabbitMQ key.
 pub(super) enum Rule {
@@ -93,8 +93,8 @@ static RULES: Rules = &[
     ("ssl_cert_login_san_index", Copy("tls.login_san_index")),
     ("password_hashing_module", Convert("auth.password_hashing", convert::password_hashing)),
     ("auth_backends.* auth_cache.cached_backend auth_cache.cached_backend.*", Convert("auth.backends", convert::auth_backends)),
-    ("auth_cache.cache_ttl", Copy("auth.http.cache_ttl")),
-    ("auth_cache.*", Ignored("only auth.http.cache_ttl is configurable")),
+    ("auth_cache.cache_ttl", Combine("auth.http.cache_ttl", |input| Ok(["auth.http.cache_ttl", "auth.ldap.cache_ttl"].map(|key| (key, input.value.into())).into()))),
+    ("auth_cache.*", Ignored("only the cache_ttl of auth.http and auth.ldap is configurable")),
     ("auth_http.http_method", Copy("auth.http.method")),
     ("auth_http.user_path", Copy("auth.http.user_path")),
     ("auth_http.vhost_path", Copy("auth.http.vhost_path")),
@@ -121,8 +121,33 @@ static RULES: Rules = &[
     ("management.oauth_scopes", Copy("management.oauth.scopes")),
     ("management.oauth_*", Ignored("the console logs in at auth.oauth2.issuer as the public client management.oauth.client_id")),
     ("management.disable_basic_auth", RefusedUnless(is_false, "remove \"internal\" from auth.backends to refuse passwords")),
-    ("auth_ldap.*", Ignored("Leveret has no LDAP backend")),
-    ("auth_http.* auth_oauth2.*", Refused("config/leveret.toml lists the options of this backend under auth.*")),
+    ("auth_ldap.servers auth_ldap.servers.* auth_ldap.port auth_ldap.use_ssl", Convert("auth.ldap.servers", ldap::servers)),
+    ("auth_ldap.use_starttls", Copy("auth.ldap.start_tls")),
+    ("auth_ldap.timeout", Convert("auth.ldap.timeout", ldap::timeout)),
+    ("auth_ldap.user_dn_pattern", Copy("auth.ldap.user_dn_pattern")),
+    ("auth_ldap.user_bind_pattern", Convert("auth.ldap.user_bind_pattern", ldap::text_or_none)),
+    ("auth_ldap.dn_lookup_attribute", Convert("auth.ldap.dn_lookup_attribute", ldap::text_or_none)),
+    ("auth_ldap.dn_lookup_base", Convert("auth.ldap.dn_lookup_base", ldap::text_or_none)),
+    ("auth_ldap.group_lookup_base", Convert("auth.ldap.group_lookup_base", ldap::text_or_none)),
+    ("auth_ldap.dn_lookup_bind auth_ldap.dn_lookup_bind.user_dn", Copy("auth.ldap.dn_lookup_bind")),
+    ("auth_ldap.dn_lookup_bind.password", Copy("auth.ldap.dn_lookup_password")),
+    ("auth_ldap.other_bind auth_ldap.other_bind.user_dn", Copy("auth.ldap.other_bind")),
+    ("auth_ldap.other_bind.password", Copy("auth.ldap.other_password")),
+    ("auth_ldap.queries.vhost_access", Copy("auth.ldap.vhost_access_query")),
+    ("auth_ldap.queries.resource_access", Copy("auth.ldap.resource_access_query")),
+    ("auth_ldap.queries.topic_access", Copy("auth.ldap.topic_access_query")),
+    ("auth_ldap.queries.tags", Copy("auth.ldap.tag_queries")),
+    ("auth_ldap.ssl_options.cacertfile", Copy("auth.ldap.ca")),
+    ("auth_ldap.ssl_options.certfile", Copy("auth.ldap.certificate")),
+    ("auth_ldap.ssl_options.keyfile", Copy("auth.ldap.key")),
+    ("auth_ldap.ssl_options.verify", Convert("auth.ldap.verify", ldap::verify)),
+    ("auth_ldap.ssl_options.sni auth_ldap.ssl_options.server_name_indication", Convert("auth.ldap.server_name", ldap::text_or_none)),
+    ("auth_ldap.ssl_options.crl_check", RefusedUnless(is_false, "revocation lists are not checked")),
+    ("auth_ldap.ssl_options auth_ldap.ssl_options.* auth_ldap.ssl_hostname_verification",
+        Ignored("connections to the directory use TLS 1.2 or 1.3, and accept wildcard certificates")),
+    ("auth_ldap.connection_pool_size auth_ldap.pool_size auth_ldap.idle_timeout auth_ldap.log auth_ldap.anon_auth",
+        Unnecessary("it tunes RabbitMQ's LDAP client")),
+    ("auth_http.* auth_ldap.* auth_oauth2.*", Refused("config/leveret.toml lists the options of this backend under auth.*")),
     ("http_dispatch.auth_backends.*", Refused("auth.backends applies to HTTP clients too")),
     ("credential_validator.* ssl_cert_login_* trust_store.*", Refused(REMOVE)),
 
@@ -224,9 +249,10 @@ static RULES: Rules = &[
     ("stream.*", Ignored("the stream protocol is not served")),
     ("amqp1_0.*", Ignored("AMQP 1.0 is built in, and uses default_vhost and auth.anonymous_user")),
     ("session_max_per_connection link_max_per_session", Ignored("sessions count as channels, and each may have 256 links")),
-    ("shovel.shovels", RefusedUnless(|input| input.value.is_empty(), "define each static shovel with leveretctl set_parameter shovel")),
+    ("shovel.shovels", Copy("shovels.definitions")),
     ("shovel.*", Ignored("set these options in each shovel")),
-    ("federation.* amqp_client.* amqp10_client.* event_exchange.* tracing.*", Ignored("Leveret does not have this plugin")),
+    ("federation.* exchange_federation.* queue_federation.*", Unnecessary("it tunes RabbitMQ's federation plugins")),
+    ("amqp_client.* amqp10_client.* event_exchange.* tracing.*", Ignored("Leveret does not have this plugin")),
 ];
 
 /// The prefixes under which RabbitMQ accepts [`TLS_RULES`], and Leveret's prefixes.

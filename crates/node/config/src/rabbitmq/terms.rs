@@ -20,7 +20,23 @@ pub(super) enum Term {
     List(Vec<Term>),
 }
 
+/// Writes text that [`parse`] reads as the same term.
+impl std::fmt::Display for Term {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let items = || self.items().iter().map(Self::to_string).collect::<Vec<_>>().join(", ");
+        match self {
+            Self::Text(text) => write!(f, "\"{}\"", text.replace('\\', r"\\").replace('"', "\\\"")),
+            Self::Tuple(..) => write!(f, "{{{}}}", items()),
+            Self::List(_) => write!(f, "[{}]", items()),
+        }
+    }
+}
+
 impl Term {
+    pub(super) fn text(&self) -> Option<&str> {
+        if let Self::Text(text) = self { Some(text) } else { None }
+    }
+
     pub(super) fn items(&self) -> &[Self] {
         match self {
             Self::Text(_) => &[],

@@ -209,7 +209,7 @@ fn classic_peer_discovery_becomes_a_peer_list() {
 #[test]
 fn settings_that_affect_security_or_durability_stop_the_start() {
     for text in [
-        "auth_backends.1 = ldap",
+        "auth_backends.1 = dummy",
         "auth_oauth2.signing_keys.a = key.pem",
         "cluster_formation.peer_discovery_backend = consul",
         "credential_validator.min_length = 30",
@@ -236,7 +236,6 @@ fn settings_that_affect_security_or_durability_stop_the_start() {
 fn settings_that_are_safe_to_ignore_only_warn() {
     for text in [
         "anonymous_login_user = app",
-        "auth_ldap.servers.1 = ldap.example.com",
         "management.oauth_client_secret = a",
         "stomp.implicit_connect = true",
         "vhost_max = 10",
@@ -356,7 +355,7 @@ fn erlang_flags_are_translated_or_refused() {
     assert_eq!(value("definitions.path"), "\"/etc/my definitions.json\"");
     assert_eq!([value("heartbeat"), value("loopback_users")], ["\"7s\"", "[]"]);
     for flags in [
-        "-rabbit auth_backends [rabbit_auth_backend_ldap]",
+        "-rabbit auth_backends [rabbit_auth_backend_dummy]",
         "-rabbit ssl_options [{verify,",
         "-config /etc/other",
         "-rabbit heartbeat",
@@ -473,13 +472,13 @@ fn erlang_setting_replaces_all_its_options() {
 
 #[test]
 fn all_risky_erlang_settings_are_reported_with_their_lines() {
-    let erlang = r#"[{rabbit, [{auth_backends, [rabbit_auth_backend_ldap]},
+    let erlang = r#"[{rabbit, [{auth_backends, [rabbit_auth_backend_dummy]},
         {default_pass, {encrypted, <<"secret">>}},
         {ssl_options, [{verify_fun, {fun m:f/3, []}}]},
         {auth_mechanisms, []},
         {default_user_tags, []},
         {heartbeat, [1]}]},
-        {rabbitmq_shovel, [{shovels, [{a, [{source, [{uris, ["amqp://a:secret@b"]}]}]}]}]},
+        {rabbitmq_auth_backend_ldap, [{other_bind, {"cn=a", {encrypted, "secret"}}}]},
         {mnesia, [{dir, "/data"}]},
         {rabbitmq_stomp, [implicit_connect]}]."#;
     let errors = translate_erlang("", erlang).errors;
@@ -672,4 +671,55 @@ fn node_with_only_a_cookie_is_joinable_unless_a_cluster_is_configured() {
     assert_eq!((&*config.node.name, config.starts_alone()), ("mq2", true));
     assert_eq!(config.cluster.advertised.unwrap().to_string(), "mq2:25672");
     assert_eq!(joinable_node(&host, &translate("node.name = a").entries), []);
+}
+
+const DIRECTORY: &str = "auth_backends.1 = ldap\nauth_ldap.servers.1 = dc1\n\
+                         auth_ldap.user_dn_pattern = uid=${username},dc=example\n";
+const QUERIES: &str = "auth_ldap.queries.vhost_access = {constant, true}\n\
+                       auth_ldap.queries.resource_access = {constant, true}\n";
+
+#[test]
+fn directory_settings_are_translated_from_both_formats() {
+    let text = format!("{DIRECTORY}{QUERIES}auth_ldap.use_ssl = true\nauth_ldap.port = 636");
+    assert_sets(&text, &[("auth.ldap.servers", "[\"ldaps://dc1:636\"]")]);
+    assert_equivalent(
+        "",
+        r#"[{rabbit, [{auth_backends, [rabbit_auth_backend_ldap]}]},
+            {rabbitmq_auth_backend_ldap, [{servers, ["dc1"]},
+               {user_dn_pattern, "uid=${username},dc=example"},
+               {other_bind, {"cn=broker", "secret"}},
+               {vhost_access_query, {constant, true}},
+               {resource_access_query, {constant, true}}]}]."#,
+        &format!(
+            "{DIRECTORY}{QUERIES}auth_ldap.other_bind.user_dn = cn=broker\n\
+             auth_ldap.other_bind.password = secret"
+        ),
+    );
+}
+
+#[test]
+fn directory_settings_that_would_admit_too_much_stop_the_start() {
+    assert_refused(DIRECTORY, "allows every user everything");
+    for (line, reason) in [
+        ("auth_ldap.user_dn_pattern = cn=admin", "one password would admit every name"),
+        ("auth_ldap.queries.topic_access = {in_group, \"cn=a\"}", "need an account"),
+        ("auth_ldap.queries.topic_access = {in_grup, \"cn=a\"}", "is not a query"),
+        ("auth_ldap.ssl_options.crl_check = true", "revocation lists"),
+    ] {
+        assert_refused(&format!("{DIRECTORY}{QUERIES}{line}"), reason);
+    }
+}
+
+#[test]
+fn invalid_static_shovel_is_named_without_its_password() {
+    for settings in [
+        r#"{source, [{uris, ["amqp://a:secret@b"]}]}"#,
+        r#"{source, [{uris, "amqp://a:secret@b"}, {queue, <<"q">>}]}, {destination, [{uris, ["amqp://"]}]}"#,
+        r#"{source, [{url, "amqp://a:secret@b"}]}"#,
+    ] {
+        let erlang = format!("[{{rabbitmq_shovel, [{{shovels, [{{feed, [{settings}]}}]}}]}}].");
+        let Translation { entries, errors, .. } = translate_erlang("", &erlang);
+        let error = Config::from_entries(entries, errors).expect_err(settings)[0].to_string();
+        assert!(error.contains("'feed'") && !error.contains("secret"), "{error}");
+    }
 }

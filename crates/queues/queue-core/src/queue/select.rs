@@ -64,6 +64,17 @@ struct Wait {
 }
 
 impl Queue {
+    /// Whether a consumer waits for a message that the queue lacks, so that federation should fetch one.
+    /// A link's own consumer has a negative priority, and passes on no demand.
+    pub fn wants_messages(&self) -> bool {
+        // A group that must wait would otherwise keep all other groups upstream.
+        const MAX_WAITING_IN_GROUPS: u64 = 1000;
+        let tolerated = if self.ready.groups().is_some() { MAX_WAITING_IN_GROUPS } else { 0 };
+        self.ready_count() <= tolerated
+            && !self.settings.scheduling.is_paused
+            && self.consumers.has_idle()
+    }
+
     /// Whether anything but the consumers can keep a ready message from being delivered.
     #[inline]
     pub fn is_limited(&self) -> bool {

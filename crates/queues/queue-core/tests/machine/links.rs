@@ -65,3 +65,29 @@ fn a_standby_consumer_is_told_so_and_its_drain_ends_at_once() {
     assert_eq!(reclaim(&mut fixture, 2, true), [unused(2, 5)]);
     assert_eq!(fixture.cancel(1), [activity(2, true)]);
 }
+
+#[test]
+fn a_queue_wants_messages_while_it_is_empty_and_an_ordinary_consumer_has_room() {
+    for settings in [classic(), quorum()] {
+        let mut fixture = Fixture::new(settings.clone());
+        fixture.consume(Subscription { priority: -1, ..subscription(1) });
+        assert!(!fixture.queue.wants_messages());
+        fixture.cancel(1);
+        fixture.consume_prefetch(2, 1);
+        assert!(fixture.queue.wants_messages());
+        fixture.publish();
+        assert!(!fixture.queue.wants_messages(), "the prefetch is used");
+        fixture.settle(2, 1, Outcome::Accept);
+        assert!(fixture.queue.wants_messages());
+        fixture.cancel(2);
+        fixture.consume(Subscription { requires_grants: true, ..subscription(3) });
+        assert!(fixture.queue.wants_messages(), "a shared prefetch is known only on request");
+        let mut paused = settings.clone();
+        paused.scheduling.is_paused = true;
+        fixture.configure(paused);
+        assert!(!fixture.queue.wants_messages());
+        fixture.configure(settings);
+        fixture.publish();
+        assert!(!fixture.queue.wants_messages());
+    }
+}

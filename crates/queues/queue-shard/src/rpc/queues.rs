@@ -63,6 +63,11 @@ pub trait RpcQueue: fmt::Debug + Send {
 
     /// The queue's statistics, as known to this node.
     fn view(&self, cx: &ShardContext) -> QueueView;
+
+    /// See [`QueueType::wants_messages`].
+    fn wants_messages(&self) -> Option<bool> {
+        None
+    }
 }
 
 /// All queues of type `Q` on one shard.
@@ -233,6 +238,10 @@ impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
 
     fn view(&self, cx: &ShardContext, id: QueueId) -> Option<QueueView> {
         self.queues.get(&id).filter(|queue| queue.reports_stats()).map(|queue| queue.view(cx))
+    }
+
+    fn wants_messages(&self, id: QueueId) -> Option<bool> {
+        self.queues.get(&id)?.wants_messages()
     }
 
     fn highest_delivered(&self) -> Vec<(QueueId, Seq)> {

@@ -453,6 +453,31 @@ export interface Feature {
   state: string;
 }
 
+export type FederationKind = "exchange" | "queue";
+
+export interface FederationLink {
+  backlog?: number;
+  consumer_tag: string;
+  error?: string;
+  exchange?: string;
+  forwarded: number;
+  id: string;
+  node: string;
+  notice?: string;
+  pending: number;
+  queue?: string;
+  status: FederationState;
+  timestamp: string;
+  type: FederationKind;
+  upstream: string;
+  upstream_exchange?: string;
+  upstream_queue: string;
+  uri: string;
+  vhost: string;
+}
+
+export type FederationState = "starting" | "running" | "error" | "shutdown";
+
 export interface FetchRequest {
   ackmode: GetMode;
   count: number;
@@ -644,6 +669,8 @@ export interface LinkSession {
   outgoing_links: Array<Link>;
   outgoing_unsettled_deliveries: number;
 }
+
+export type LinkState = "starting" | "running" | "terminated";
 
 export interface LinkTraffic {
   recv_bytes: number;
@@ -1125,7 +1152,7 @@ export interface ProblemObject {
   vhost?: string | null;
 }
 
-export type ProblemObjectType = "cluster" | "node" | "vhost" | "journal" | "queue" | "connection" | "shovel" | "exchange";
+export type ProblemObjectType = "cluster" | "node" | "vhost" | "journal" | "queue" | "connection" | "shovel" | "exchange" | "federation";
 
 export type ProblemSeverity = "critical" | "warning";
 
@@ -1526,15 +1553,13 @@ export interface Shovel {
   src_queue?: string;
   src_uri?: string;
   started_at: number;
-  state: ShovelState;
+  state: LinkState;
   timestamp: string;
   type: string;
   unforwardable: Array<UnforwardableMessage>;
   unforwardable_count: number;
   vhost: string;
 }
-
-export type ShovelState = "starting" | "running" | "terminated";
 
 export interface ShrinkRequest {
   force?: boolean;

@@ -69,9 +69,9 @@ export function Shovels() {
           can("policymaker") &&
             rowActions((row) => (
               <>
-                <Action label="Edit" kind="quiet" dialog={<Edit shovel={row} />} />
+                {row.type === "dynamic" && <Action label="Edit" kind="quiet" dialog={<Edit shovel={row} />} />}
                 <Action label="Restart" kind="quiet" dialog={<Restart shovel={row} />} />
-                <Delete shovel={row} />
+                {row.type === "dynamic" && <Delete shovel={row} />}
               </>
             )),
         ]}
@@ -179,8 +179,6 @@ function ShovelForm({ shovel, old = {} }: { shovel?: Scoped; old?: Table }) {
             <Name of={shovel.name} />
           </strong>{" "}
           will restart, and run with your permissions.
-          {old["src-exchange"] !== undefined &&
-            " Messages from the source exchange that it has not forwarded yet will be lost."}
         </p>
       ) : (
         <Row>

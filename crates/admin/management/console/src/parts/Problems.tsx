@@ -233,6 +233,7 @@ function ExampleLink({
 }) {
   const { type } = problem.object;
   if (type === "shovel") return <Name of={name} to="shovels" />;
+  if (type === "federation") return <Name of={name} to="federation" />;
   if (type === "vhost") return <Name of={name} to="limits" />;
   if (type === "exchange" && vhost != null)
     return <Name of={name} to={exchangePath({ vhost, name })} />;

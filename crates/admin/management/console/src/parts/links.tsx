@@ -53,9 +53,9 @@ export function useScope(collection: string) {
   return { url: vhost ? scoped : collection, vhostColumn: !vhost && column };
 }
 
-/** The `state` of a queue, connection, channel or shovel. */
+/** The `state` of a queue, connection, channel or link. */
 export function State({ of = "unknown" }: { of?: string }) {
-  const isBad = ["down", "minority", "crashed", "stopped", "blocked", "terminated"].includes(of);
+  const isBad = ["down", "minority", "crashed", "stopped", "blocked", "terminated", "error"].includes(of);
   const tone = of === "running" ? "good" : isBad ? "bad" : of === "idle" ? "idle" : "warn";
   return <Status tone={tone}>{of.charAt(0).toUpperCase() + of.slice(1)}</Status>;
 }

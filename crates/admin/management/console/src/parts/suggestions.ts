@@ -101,6 +101,7 @@ export const BINDING_ARGUMENTS: Suggestion[] = [
 ];
 
 const TARGET_SIZE: Suggestion = ["target-group-size", "number", "Members of a quorum queue"];
+const UPSTREAM: Suggestion = ["federation-upstream", "string", "Upstream to get messages from"];
 const SHORTAGE_ACTION: Suggestion = [
   "shortage-action",
   "string",
@@ -121,6 +122,7 @@ export const POLICY_KEYS = [
   ...DEDUPLICATION,
   JOURNAL,
   ALTERNATE_EXCHANGE,
+  UPSTREAM,
 ];
 export const OPERATOR_POLICY_KEYS = [
   ...[...QUEUE_SETTINGS, ...QUORUM_SETTINGS, ...DEDUPLICATION, TARGET_SIZE].filter(

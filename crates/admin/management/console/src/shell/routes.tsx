@@ -8,6 +8,7 @@ import { Consumers } from "../pages/Consumers";
 import { Definitions } from "../pages/Definitions";
 import { Discards } from "../pages/Discards";
 import { ExchangePage, Exchanges } from "../pages/Exchanges";
+import { Federation, Upstreams } from "../pages/Federation";
 import { Find } from "../pages/Find";
 import { Journals } from "../pages/Journals";
 import { Limits } from "../pages/Limits";
@@ -56,6 +57,8 @@ export const NAVIGATION: { title?: string; items: Item[] }[] = [
       item("Find a message", "search", "find", Find),
       item("Moves", "move", "moves", Moves),
       item("Shovels", "shovel", "shovels", Shovels, ["monitoring", "policymaker"]),
+      item("Federation", "channel", "federation", Federation, ["monitoring", "policymaker"]),
+      item("Upstreams", "node", "upstreams", Upstreams, ["policymaker"]),
     ],
   },
   {

@@ -1,0 +1,163 @@
+//! Shovels from a node's configuration. They are like dynamic ones, and can also declare objects.
+
+use admin_api::from_json;
+use admin_api::links::{EndpointUri, LinkSpec, STATIC_SHOVEL};
+use client_api::request::{Binding, ExchangeDeclare, QueueDeclare};
+use metadata::objects::parameter::Parameter;
+use serde_json::{Value, json};
+
+use crate::context::LinkContext;
+use crate::control::{Control, Operation};
+use crate::endpoint::EndpointResult;
+
+/// Validates a shovel, and gives it the form of a dynamic one.
+///
+/// `shovel` has the keys of a dynamic one in `definition`. In `source` and `destination`, it has the
+/// declarations of each end: the name of an AMQP method with its fields. It is listed in the virtual host
+/// of a local end, or else in `default_vhost`.
+///
+/// # Errors
+/// The text names the shovel, and contains no credentials.
+pub fn parameter(name: &str, mut shovel: Value, default_vhost: &str) -> Result<Parameter, String> {
+    let invalid = |reason: String| format!("static shovel '{name}' is invalid: {reason}");
+    let mut named = shovel.clone();
+    replace_own_queue(&mut named, "own");
+    let spec = LinkSpec::of_shovel(name, &named["definition"]).map_err(invalid)?;
+    for end in ["source", "destination"] {
+        operations(&named[end]).map_err(invalid)?;
+    }
+    // Nodes agree on the lock, and keep a position in a stream, while the shovel has the same ends.
+    let mut ends: Vec<String> = spec.uris().map(ToString::to_string).collect();
+    ends.extend(
+        ["src-queue", "dest-queue", "dest-exchange", "dest-exchange-key"]
+            .map(|key| shovel["definition"][key].to_string()),
+    );
+    shovel["revision"] = json!(crc32fast::hash(ends.join(" ").as_bytes()));
+    let vhost =
+        spec.uris().find(|uri| uri.remote.is_none()).map_or(default_vhost, |uri| &uri.vhost);
+    Ok(Parameter {
+        component: STATIC_SHOVEL.into(),
+        vhost: vhost.into(),
+        name: name.into(),
+        value: shovel,
+    })
+}
+
+/// Replaces a source queue that the broker would name with a durable one, which keeps its messages while
+/// the shovel reconnects. The name of the cluster tells the queues of two sites apart.
+pub(crate) fn name_own_queue(shovel: &Parameter, cluster_name: &str) -> Parameter {
+    let mut shovel = shovel.clone();
+    replace_own_queue(&mut shovel.value, &format!("shovel.{:.30}.{cluster_name:.30}", shovel.name));
+    shovel
+}
+
+/// An empty name stands for the queue that was declared last.
+fn replace_own_queue(shovel: &mut Value, own_name: &str) {
+    let mut last = Value::from("");
+    for fields in shovel["source"].as_array_mut().into_iter().flatten() {
+        let is_unnamed = fields["queue"].as_str().is_none_or(str::is_empty);
+        if fields["method"] == "queue.declare" {
+            if is_unnamed {
+                *fields = json!({"method": "queue.declare", "queue": own_name, "durable": true, "arguments": fields["arguments"]});
+            }
+            last = fields["queue"].clone();
+        } else if is_unnamed {
+            fields["queue"] = last.clone();
+        }
+    }
+    if shovel["definition"]["src-queue"] == "" {
+        shovel["definition"]["src-queue"] = last;
+    }
+}
+
+/// Performs the declarations of one `end`, if it has any.
+pub(crate) async fn declare(
+    cx: &LinkContext,
+    shovel: &Parameter,
+    end: &str,
+    uri: &EndpointUri,
+) -> EndpointResult {
+    let operations = operations(&shovel.value[end])?;
+    if operations.is_empty() {
+        return Ok(());
+    }
+    let mut control = Control::open(cx, end, uri).await?;
+    for operation in operations {
+        control.perform(operation).await?;
+    }
+    control.close().await;
+    Ok(())
+}
+
+fn operations(declarations: &Value) -> Result<Vec<Operation>, String> {
+    declarations.as_array().into_iter().flatten().map(operation).collect()
+}
+
+fn operation(fields: &Value) -> Result<Operation, String> {
+    let text = |key: &str, default: &str| {
+        fields
+            .get(key)
+            .map_or_else(|| Ok(default.to_owned()), |value| from_json::short_string(key, value))
+    };
+    let flag = |key: &str| fields[key] == true;
+    let (passive, durable, auto_delete) = (flag("passive"), flag("durable"), flag("auto_delete"));
+    let arguments =
+        fields["arguments"].as_object().map(from_json::table).transpose()?.unwrap_or_default();
+    let (channel, routing_key) = (0, text("routing_key", "")?);
+    Ok(match &*text("method", "")? {
+        "exchange.declare" => {
+            let (exchange, kind, internal) =
+                (text("exchange", "")?, text("type", "direct")?, flag("internal"));
+            Operation::Exchange(ExchangeDeclare {
+                channel,
+                exchange,
+                kind,
+                passive,
+                durable,
+                auto_delete,
+                internal,
+                arguments,
+            })
+        }
+        "queue.declare" if !flag("exclusive") && !text("queue", "")?.is_empty() => {
+            let queue = text("queue", "")?;
+            Operation::Queue(QueueDeclare {
+                channel,
+                queue,
+                passive,
+                durable,
+                exclusive: false,
+                auto_delete,
+                arguments,
+            })
+        }
+        "queue.bind" => {
+            let (source, destination) = (text("exchange", "")?, text("queue", "")?);
+            Operation::Bind(Binding {
+                channel,
+                source,
+                destination,
+                to_queue: true,
+                routing_key,
+                arguments,
+            })
+        }
+        "exchange.bind" => {
+            let (source, destination) = (text("source", "")?, text("destination", "")?);
+            Operation::Bind(Binding {
+                channel,
+                source,
+                destination,
+                to_queue: false,
+                routing_key,
+                arguments,
+            })
+        }
+        method => {
+            return Err(format!(
+                "this {method} is not supported; a shovel can declare and bind exchanges, and named queues \
+                 that are not exclusive"
+            ));
+        }
+    })
+}

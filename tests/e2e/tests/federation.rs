@@ -1,0 +1,255 @@
+//! Federation links between two sites, the guides of `docs/federation.md`, and static shovels.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use e2e::client::Client;
+use e2e::client::topology::DURABLE;
+use e2e::cluster::{ClusterBuilder, channel};
+use e2e::content::Properties;
+use e2e::ctl::leveretctl;
+use e2e::http::Api;
+use e2e::node::{Node, NodeBuilder, free_port};
+use e2e::proxy::Proxy;
+use e2e::runbook::Runbook;
+use e2e::table;
+use e2e::wait::{DEFAULT_TIMEOUT, until, until_equal, until_ok_within};
+use e2e::workload::WorkloadSpec;
+use serde_json::{Value, json};
+
+use crate::shovels::{assert_success, number, owner, publish, ready, remote_uri, take_exactly};
+
+const UPSTREAM: &str = "parameters/federation-upstream/%2F/main";
+
+fn guide(api: &Api) -> Runbook {
+    let mut guide = Runbook::open("../federation.md");
+    guide.set("LEVERET_URL", format!("http://{}", api.address));
+    guide
+}
+
+fn site(name: &str) -> (Node, Api, Client) {
+    let node = NodeBuilder::new().set("cluster.name", name).start();
+    let (api, client) = (Api::new(node.http), channel(node.amqp).unwrap());
+    (node, api, client)
+}
+
+/// Binds the queue `orders` to the exchange `events`.
+fn subscribe(client: &mut Client) {
+    client.declare_exchange(1, "events", "topic", DURABLE, &table! {}).unwrap();
+    client.declare_queue(1, "orders", DURABLE, &table! {}).unwrap();
+    client.bind(1, "orders", "events", "order.*", &table! {}).unwrap();
+}
+
+fn send(address: std::net::SocketAddr, range: Range<usize>) {
+    publish(address, ("events", "order.new"), &Properties::persistent(), range);
+}
+
+fn put_upstream(api: &Api, uri: &str) {
+    assert_success(&api.put(UPSTREAM, &json!({"value": {"uri": uri, "reconnect-delay": 1}})));
+}
+
+fn follow(api: &Api) {
+    let policy = json!({"pattern": "^events$", "definition": {"federation-upstream": "main"}});
+    assert_success(&api.put("policies/%2F/follow", &policy));
+}
+
+/// Waits until the status of the only link satisfies `predicate`, and returns it.
+#[track_caller]
+fn await_link(api: &Api, predicate: impl Fn(&Value) -> bool) -> Value {
+    let result = until_ok_within(DEFAULT_TIMEOUT, || {
+        let status = api.get("federation-links").json()[0].clone();
+        if predicate(&status) { Ok(status) } else { Err(status) }
+    });
+    result.expect("timed out waiting for the link's status")
+}
+
+fn is_running(status: &Value) -> bool {
+    status["status"] == "running"
+}
+
+/// Takes messages from `orders` until all of `range` have arrived. Some may be repeated.
+fn take_all(client: &mut Client, range: Range<usize>) {
+    let mut missing: BTreeSet<usize> = range.collect();
+    while !missing.is_empty() {
+        missing.remove(&number(&client.await_get(1, "orders")));
+    }
+}
+
+#[test]
+fn guide_feeds_a_second_site_through_the_loss_of_a_node_on_each_side() {
+    let mut main = ClusterBuilder::new().set("cluster.name", "main").start();
+    let mut second = ClusterBuilder::new().set("cluster.name", "second").start();
+    subscribe(&mut second.channel(0));
+    let mut guide = guide(&second.api(0));
+    guide.set("UPSTREAM_URI", remote_uri(main.amqp(0)));
+    guide.run("Follow an exchange");
+    guide.run("Wait for the link");
+    send(main.amqp(1), 0..20);
+    let messages = take_exactly(&mut second.channel(0), "orders", 0..20);
+    let headers = format!("{:?}", messages[0].properties.headers);
+    assert!(headers.contains("x-received-from") && !headers.contains("guest"), "{headers}");
+
+    // The only node that the link knows goes away, with one copy of the backlog.
+    main.await_copies(1, "federation: events -> second");
+    let runner = owner(&await_link(&second.api(0), is_running));
+    main.kill(0);
+    second.kill(runner);
+    send(main.amqp(1), 20..40);
+    let survivor = (runner + 1) % 3;
+    second.await_available(survivor, "orders");
+    let uri = remote_uri(main.amqp(2));
+    until("the upstream is edited", || {
+        second.api(survivor).put(UPSTREAM, &json!({"value": {"uri": uri}})).status < 300
+    });
+    take_all(&mut second.channel(survivor), 20..40);
+}
+
+#[test]
+fn guide_moves_an_application_under_load() {
+    let (old, _, mut client) = site("old");
+    let (mut new, api, _) = site("new");
+    client.declare_queue(1, "orders", DURABLE, &table! {}).unwrap();
+    let mut guide = guide(&api);
+    guide.set("OLD_API", format!("http://guest:guest@{}", old.http));
+    guide.set("OLD_URI", remote_uri(old.amqp));
+    guide.run("Copy the definitions");
+    guide.run("Federate the queues");
+    await_link(&api, is_running);
+    let load =
+        WorkloadSpec { rate: 500, ..WorkloadSpec::new("orders", &[old.amqp], &[new.amqp]) }.start();
+    until("messages follow the consumer", || load.received() > 100);
+    new.kill_and_restart();
+    load.await_more_confirms(100);
+    let report = load.finish(DEFAULT_TIMEOUT);
+    assert!(report.missing.is_empty(), "{report}");
+
+    // The link may still have to move copies of what it delivered before the kill.
+    let mut consumer = channel(new.amqp).unwrap();
+    consumer.consume_with(1, "orders", "", e2e::client::basic::NO_ACK, &table! {}).unwrap();
+    guide.run("Wait until RabbitMQ is empty");
+    guide.run("Remove the links");
+    until("the link unsubscribes", || client.inspect_queue(1, "orders").unwrap().consumers == 0);
+    assert_eq!(api.get_json("federation-links"), json!([]));
+}
+
+#[test]
+fn queue_link_leaves_messages_upstream_without_a_consumer() {
+    let (old, _, mut upstream) = site("old");
+    let (_new, api, mut client) = site("new");
+    for client in [&mut upstream, &mut client] {
+        client.declare_queue(1, "events", DURABLE, &table! {}).unwrap();
+    }
+    publish(old.amqp, ("", "events"), &Properties::persistent(), 0..10);
+    put_upstream(&api, &remote_uri(old.amqp));
+    follow(&api);
+    await_link(&api, |it| is_running(it) && it["backlog"] == 10);
+    assert_eq!(ready(&mut client, "events"), 0);
+    client.consume(1, "events", "c").unwrap();
+    assert!(client.await_deliveries(1, 10).unwrap().iter().map(number).eq(0..10));
+    client.cancel(1, "c").unwrap();
+    until("the link pauses", || upstream.inspect_queue(1, "events").unwrap().consumers == 0);
+}
+
+#[test]
+fn backlog_survives_an_outage_and_a_change_of_the_upstream() {
+    let [(first, first_api, _), (second, ..), (mut node, api, mut client)] =
+        ["first", "second", "here"].map(site);
+    let port = free_port();
+    let proxy = Proxy::start(port, first.amqp);
+    subscribe(&mut client);
+    assert_success(&first_api.put("users/link", &json!({"password": "hidden-word", "tags": ""})));
+    let all = json!({"configure": ".*", "write": ".*", "read": ".*"});
+    assert_success(&first_api.put("permissions/%2F/link", &all));
+    put_upstream(&api, &format!("amqp://link:hidden-word@127.0.0.1:{port}/%2F"));
+    follow(&api);
+    await_link(&api, is_running);
+
+    proxy.reject(true);
+    proxy.reset();
+    let status = await_link(&api, |it| it["error"].is_string());
+    send(first.amqp, 0..100);
+    let doctor = until_ok_within(DEFAULT_TIMEOUT, || {
+        let output = leveretctl(&api, &["doctor"]);
+        if output.stdout.contains("events") { Ok(output.stdout) } else { Err(output) }
+    });
+    let metrics =
+        Api::new(node.metrics).request_with_headers("GET", "/metrics", &[], None).unwrap().text();
+    let shown = [status.to_string(), doctor.unwrap(), metrics, node.log()];
+    assert!(shown.iter().all(|text| !text.contains("hidden-word")), "{shown:?}");
+
+    put_upstream(&api, &remote_uri(second.amqp));
+    node.kill_and_restart();
+    proxy.reject(false);
+    let mut client = channel(node.amqp).unwrap();
+    take_all(&mut client, 0..100);
+    until_equal("the old queue is deleted", &json!([]), || first_api.get_json("queues"));
+    until("the new upstream is bound", || {
+        Api::new(second.http).get("exchanges/%2F/events/bindings/source").json()[0].is_object()
+    });
+    send(second.amqp, 100..110);
+    take_all(&mut client, 100..110);
+}
+
+#[test]
+fn link_that_is_removed_during_an_outage_cleans_up() {
+    let [(mut upstream, upstream_api, _), (_node, api, mut client)] = ["there", "here"].map(site);
+    subscribe(&mut client);
+    put_upstream(&api, &remote_uri(upstream.amqp));
+    follow(&api);
+    await_link(&api, is_running);
+    upstream.kill();
+    assert_success(&api.delete("policies/%2F/follow"));
+    await_link(&api, |it| it["status"] == "shutdown");
+    upstream.start();
+    until_equal("the queue is deleted", &json!([]), || upstream_api.get_json("queues"));
+    until_equal("the link is gone", &json!([]), || api.get_json("federation-links"));
+    assert!(!upstream_api.get("exchanges").text().contains("federation: "));
+}
+
+#[test]
+fn link_of_a_policymaker_has_only_its_permissions() {
+    let (_node, api, mut client) = site("here");
+    subscribe(&mut client);
+    assert_success(&api.put("vhosts/private", &json!({})));
+    assert_success(&api.put("users/maker", &json!({"password": "secret", "tags": "policymaker"})));
+    assert_success(
+        &api.put("permissions/%2F/maker", &json!({"configure": ".*", "write": ".*", "read": ".*"})),
+    );
+    let maker = api.login("maker", "secret");
+    let response = maker.put(UPSTREAM, &json!({"value": {"uri": "amqp:///private"}}));
+    if response.status < 300 {
+        follow(&maker);
+        await_link(&api, |it| it["error"].as_str().is_some_and(|it| it.contains("private")));
+    }
+    assert_eq!(api.get_json("queues/private"), json!([]));
+}
+
+#[test]
+fn static_shovel_of_rabbitmq_runs_with_its_declarations() {
+    let (source, ..) = site("source");
+    let etc = tempfile::tempdir().unwrap();
+    let config = format!(
+        r#"[{{rabbitmq_shovel, [{{shovels, [{{feed, [
+            {{source, [{{protocol, amqp091}}, {{uris, ["{}"]}}, {{queue, <<>>}},
+              {{declarations, [{{'exchange.declare', [{{exchange, <<"events">>}}, {{type, <<"topic">>}}, durable]}},
+                'queue.declare',
+                {{'queue.bind', [{{exchange, <<"events">>}}, {{queue, <<>>}}, {{routing_key, <<"order.*">>}}]}}]}}]}},
+            {{destination, [{{protocol, amqp091}}, {{uris, ["amqp://"]}},
+              {{declarations, [{{'queue.declare', [{{queue, <<"orders">>}}, durable]}}]}},
+              {{publish_fields, [{{exchange, <<>>}}, {{routing_key, <<"orders">>}}]}}]}},
+            {{ack_mode, on_confirm}}, {{reconnect_delay, 1}}]}}]}}]}}]."#,
+        remote_uri(source.amqp)
+    );
+    std::fs::write(etc.path().join("advanced.config"), config).unwrap();
+    let mut node =
+        NodeBuilder::new().environment("LEVERET_CONFIG", etc.path().to_str().unwrap()).start();
+    let api = Api::new(node.http);
+    until_equal("the shovel runs", &json!("running"), || {
+        api.get_json("shovels")[0]["state"].clone()
+    });
+    assert_eq!(api.get_json("shovels")[0]["type"], "static");
+    node.kill();
+    send(source.amqp, 0..10);
+    node.start();
+    take_exactly(&mut channel(node.amqp).unwrap(), "orders", 0..10);
+}
