@@ -1,9 +1,10 @@
-//! The LDAP backend, against OpenLDAP's server.
+//! The LDAP backend, against `slapd`.
 
 mod slapd;
 
 use e2e::broker::Broker;
 use e2e::client::topology::DURABLE;
+use e2e::content::Properties;
 use e2e::node::NodeBuilder;
 use e2e::table;
 use e2e::wait::{DEFAULT_TIMEOUT, until};
@@ -104,6 +105,11 @@ fn groups_decide_and_names_are_never_syntax() {
         let whoami = broker.api.login("Alice", "alice-password").get_json("whoami");
         assert_eq!(json!([whoami["name"], whoami["tags"]]), json!(["alice", ["management"]]));
         assert_eq!(broker.api.login("nested", "nested-password").get("whoami").status, 401);
+
+        let mut client = connect(&broker, "Alice", "alice-password").unwrap();
+        let signed = Properties { user_id: Some("Alice".into()), ..Properties::default() };
+        client.publish(1, "amq.fanout", "", &signed, "").unwrap();
+        client.round_trip(1).unwrap();
 
         let mut client = connect(&broker, "a.*, (x)", "odd-password").unwrap();
         client.declare_queue(1, "a.*, (x)-jobs", DURABLE, &table! {}).unwrap();

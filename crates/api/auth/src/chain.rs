@@ -146,7 +146,7 @@ impl Authenticator {
             match result {
                 Ok(principal) => {
                     let is_restricted =
-                        login.loopback_users.iter().any(|name| name.as_str() == &*principal.name);
+                        login.loopback_users.iter().any(|name| principal.has_name(name));
                     if is_restricted && !login.from_loopback {
                         return Err(LoginRefusal::LoopbackOnly);
                     }

@@ -99,14 +99,14 @@ impl LdapBackend {
         let _permit = directory.admit(lane).await?;
         let mut variables = Variables::of_user(&name);
         let value = variables.fill_login(&config.user_dn_pattern)?;
-        let mut bind_name = variables.fill_login(&config.user_bind_pattern)?;
         let lookup = config.dn_lookup.as_ref();
         let early_lookup = lookup.filter(|it| it.searcher != Searcher::User);
-        if let Some(lookup) = early_lookup {
-            bind_name = find_dn(&mut directory.session(Role::Lookup), lookup, &value)
+        let bind_name = match early_lookup {
+            Some(lookup) => find_dn(&mut directory.session(Role::Lookup), lookup, &value)
                 .await?
-                .ok_or(Failure::Refused)?;
-        }
+                .ok_or(Failure::Refused)?,
+            None => variables.fill_login(&config.user_bind_pattern)?,
+        };
         let mut own = match password {
             Some(password) => directory.session(Role::User { dn: &bind_name, password }),
             None if config.other_bind == Searcher::User => return Err(Failure::Refused),
@@ -183,10 +183,7 @@ async fn find_dn(
     value: &str,
 ) -> Result<Option<String>, Failure> {
     let filter = format!("({}={})", lookup.attribute, ldap_escape(value));
-    let entries = session
-        .search(&lookup.base, Scope::Subtree, &filter, None)
-        .await?
-        .ok_or(Failure::Refused)?;
+    let entries = session.search(&lookup.base, Scope::Subtree, &filter, None).await?;
     Ok(<[_; 1]>::try_from(entries).ok().map(|[entry]| entry.dn))
 }
 

@@ -10,7 +10,7 @@ use metadata::objects::user::{HashingAlgorithm, User};
 use metadata::refusal::Refusal;
 use metadata::state::State;
 
-use crate::config::ChainEntry;
+use crate::config::{Backend, ChainEntry};
 use crate::oauth2::Token;
 use crate::oauth2::scopes::Scopes;
 use crate::remote::{OnOutage, Remote, RemoteUser};
@@ -122,10 +122,17 @@ impl Principal {
         }
     }
 
-    /// Whether `name` refers to this user. An external user does not own its name if an internal
-    /// user has the same one.
+    /// Whether `name` is a spelling of the user's name. A directory ignores case.
+    pub fn has_name(&self, name: &str) -> bool {
+        let ignores_case = self.entry.is_some_and(|it| it.authentication == Backend::Ldap);
+        *self.user.name == *name
+            || (ignores_case && self.user.name.to_lowercase() == name.to_lowercase())
+    }
+
+    /// Whether `name` refers to this user, and not to another one who is internal.
     pub fn is_own_name(&self, state: &State, name: &str) -> bool {
-        &*self.user.name == name && (self.account.is_some() || state.user(name).is_none())
+        let is_account = self.account.is_some() && *self.user.name == *name;
+        is_account || (self.has_name(name) && state.user(name).is_none())
     }
 
     /// When the user's token expires, in milliseconds since the Unix epoch; `None` without a token.

@@ -73,6 +73,13 @@ impl Settings {
                 .iter()
                 .all(|it| it.authorization != Backend::Ldap || it.authentication == Backend::Ldap);
             self.add_queries(&mut config, has_password, &mut reject);
+        } else if queries::parse_tags(&keys.tag_queries)
+            .is_ok_and(|tags| tags.iter().any(|it| it.1 != Query::Constant(false)))
+        {
+            reject(
+                "tag_queries",
+                "tags come from the backend that supplies the permissions; give them to each internal user",
+            );
         }
         config
     }

@@ -21,8 +21,7 @@ const LANE_WIDTH: usize = 16;
 /// An older connection is not reused, because a firewall may have dropped it silently.
 const MAX_IDLE: Duration = Duration::from_mins(1);
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
-/// The result codes of a search whose base is missing or no DN.
-const NO_BASE: [u32; 2] = [32, 34];
+const NO_SUCH_OBJECT: u32 = 32;
 /// The result codes that concern the request or the user, and not the state of the server: exceeded sizes,
 /// referrals, locked accounts, wrong credentials and missing rights.
 const REFUSALS: [u32; 9] = [4, 10, 19, 32, 34, 48, 49, 50, 53];
@@ -61,8 +60,8 @@ pub(super) struct Directory {
     idle: [Mutex<Vec<(Ldap, Instant)>>; 3],
     /// The index of the server that has last answered.
     preferred: AtomicUsize,
-    /// By server, so that one that is down does not hide the error of the next.
-    warned_at: Mutex<BTreeMap<Url, Instant>>,
+    /// By subject, so that a server that is down does not hide the error of the next.
+    warned_at: Mutex<BTreeMap<String, Instant>>,
 }
 
 impl Directory {
@@ -121,12 +120,11 @@ impl Directory {
         Ok(ldap)
     }
 
-    fn warn(&self, server: &Url, error: &str) {
+    fn may_warn(&self, subject: &str) -> bool {
         let mut warned_at = self.warned_at.lock();
-        if warned_at.get(server).is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
-            warned_at.insert(server.clone(), Instant::now());
-            tracing::warn!(%server, error, "request to the LDAP auth backend failed; new access needs another server");
-        }
+        let is_due = warned_at.get(subject).is_none_or(|at| at.elapsed() >= WARNING_INTERVAL);
+        warned_at.extend(is_due.then(|| (subject.to_owned(), Instant::now())));
+        is_due
     }
 }
 
@@ -158,26 +156,26 @@ impl<'a> Session<'a> {
         self.run(None).await.map(drop)
     }
 
-    /// Returns `None` if `base` does not exist.
+    /// Fails if `base` does not exist, or if the result may be incomplete.
     pub(super) async fn search(
         &mut self,
         base: &str,
         scope: Scope,
         filter: &str,
         attribute: Option<&str>,
-    ) -> Result<Option<Vec<SearchEntry>>, Failure> {
-        let Some(SearchResult(entries, result)) =
-            self.run(Some((base, scope, filter, attribute))).await?
-        else {
-            return Ok(None);
-        };
-        match result.rc {
-            0 => Ok(Some(
-                entries.into_iter().filter(|it| !it.is_ref()).map(SearchEntry::construct).collect(),
-            )),
-            code if NO_BASE.contains(&code) => Ok(None),
-            _ => Err(Failure::Refused),
+    ) -> Result<Vec<SearchEntry>, Failure> {
+        let found = self.run(Some((base, scope, filter, attribute))).await?;
+        let SearchResult(entries, result) = found.ok_or(Failure::Refused)?;
+        if result.rc == 0 {
+            return Ok(entries.into_iter().map(SearchEntry::construct).collect());
         }
+        // A query often names a group that does not exist, but the base of a lookup must.
+        if (scope != Scope::Base || result.rc != NO_SUCH_OBJECT)
+            && self.directory.may_warn("search")
+        {
+            tracing::warn!(base, %result, "the directory refused a search, which denies access");
+        }
+        Err(Failure::Refused)
     }
 
     fn pool(&self) -> &'a Mutex<Vec<(Ldap, Instant)>> {
@@ -224,12 +222,14 @@ impl<'a> Session<'a> {
                     }
                     return outcome;
                 }
-                // The server may only have closed an idle connection.
-                Ok(Err(_)) if !is_new => continue,
+                // The server or a firewall may only have closed an idle connection.
+                _ if !is_new => continue,
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => format!("no response within {:?}", config.timeout),
             };
-            directory.warn(server, &error);
+            if directory.may_warn(server.as_str()) {
+                tracing::warn!(%server, error, "request to the LDAP auth backend failed; check the server, and the service accounts in auth.ldap");
+            }
             directory.idle.iter().for_each(|pool| pool.lock().clear());
             let next = (index + 1) % config.servers.len();
             // Fails if another request has already moved on.
@@ -253,7 +253,7 @@ impl<'a> Session<'a> {
         search: Option<Search<'_>>,
     ) -> Result<Result<Option<SearchResult>, Failure>, LdapError> {
         let searcher = match self.role {
-            _ if is_bound => None,
+            _ if is_bound && search.is_some() => None,
             Role::User { dn, password } => {
                 let result = ldap.simple_bind(dn, password).await?;
                 if REFUSALS.contains(&result.rc) {

@@ -95,10 +95,7 @@ impl Text {
                 let entries = session
                     .search(&variables.fill_dn(dn)?, Scope::Base, ANY_ENTRY, Some(name))
                     .await?;
-                let attributes = entries
-                    .ok_or(Failure::Refused)?
-                    .into_iter()
-                    .flat_map(|entry| entry.attrs.into_values());
+                let attributes = entries.into_iter().flat_map(|entry| entry.attrs.into_values());
                 Ok(attributes.flatten().collect())
             }
         }
@@ -170,14 +167,14 @@ impl Query {
                     let entries = session
                         .search(&variables.fill_dn(dn)?, Scope::Base, ANY_ENTRY, None)
                         .await?;
-                    Ok(entries.is_some_and(|entries| !entries.is_empty()))
+                    Ok(!entries.is_empty())
                 }
                 Self::InGroup { dn, attribute } => {
                     let filter =
                         format!("({attribute}={})", ldap_escape(variables.get("user_dn")?));
                     let entries =
                         session.search(&variables.fill_dn(dn)?, Scope::Base, &filter, None).await?;
-                    Ok(!entries.ok_or(Failure::Refused)?.is_empty())
+                    Ok(!entries.is_empty())
                 }
                 Self::InGroupNested { dn, attribute, is_subtree } => {
                     let scope = if *is_subtree { Scope::Subtree } else { Scope::OneLevel };
@@ -258,10 +255,7 @@ async fn is_nested_member(
     scope: Scope,
 ) -> Result<bool, Failure> {
     // The directory spells the DN as it does in the results below.
-    let entry = session
-        .search(group, Scope::Base, ANY_ENTRY, None)
-        .await?
-        .and_then(|mut entries| entries.pop());
+    let entry = session.search(group, Scope::Base, ANY_ENTRY, None).await?.pop();
     let target = entry.ok_or(Failure::Refused)?.dn;
     let (mut members, mut seen) = (vec![user.to_owned()], BTreeSet::new());
     while !members.is_empty() {
@@ -270,13 +264,7 @@ async fn is_nested_member(
             batch.map(|dn| format!("({attribute}={})", ldap_escape(dn))).collect();
         let base = &session.config().group_lookup_base;
         let groups = session.search(base, scope, &format!("(|{})", terms.concat()), None).await?;
-        members.extend(
-            groups
-                .ok_or(Failure::Refused)?
-                .into_iter()
-                .map(|it| it.dn)
-                .filter(|dn| seen.insert(dn.clone())),
-        );
+        members.extend(groups.into_iter().map(|it| it.dn).filter(|dn| seen.insert(dn.clone())));
         if seen.contains(&target) {
             return Ok(true);
         } else if seen.len() > MAX_GROUPS {

@@ -88,7 +88,11 @@ impl Variables {
     }
 
     pub(super) fn fill_expression(&self, pattern: &str) -> Result<String, Failure> {
-        self.fill(pattern, |name, value| {
+        // A variable that this check lacks matches nothing, which leaves the other alternatives.
+        let missing = NAMES.iter().chain(&OTHERS).filter(|name| !self.0.contains_key(**name));
+        let pattern = missing
+            .fold(pattern.to_owned(), |it, name| it.replace(&format!("${{{name}}}"), r"[^\s\S]"));
+        self.fill(&pattern, |name, value| {
             let flags = if NAMES.contains(&name) { "i" } else { "" };
             format!("(?{flags}:{})", fancy_regex::escape(value)).into()
         })
@@ -111,6 +115,13 @@ mod tests {
         assert_eq!(
             variables.fill_expression("^${vhost}-${ad_domain}$").unwrap(),
             r"^(?:\.\*)-(?i:corp)$"
+        );
+        let alternatives =
+            fancy_regex::Regex::new(&variables.fill_expression("^(a|b${client_id})").unwrap())
+                .unwrap();
+        assert_eq!(
+            ["a", "b", "bb"].map(|it| alternatives.is_match(it).unwrap()),
+            [true, false, false]
         );
         assert_eq!(variables.fill_text("${name}"), Err(Failure::Refused));
     }

@@ -14,7 +14,17 @@ pub(super) fn servers(input: &Input<'_>) -> Converted {
 }
 
 pub(super) fn text_or_none(input: &Input<'_>) -> Converted {
-    Ok(if ["none", "disable"].contains(&input.value) { "" } else { input.value }.into())
+    Ok(if input.value == "none" { "" } else { input.value }.into())
+}
+
+pub(super) fn server_name(input: &Input<'_>) -> Converted {
+    match (input.value, input.get("auth_ldap.ssl_options.verify")) {
+        ("disable", Some("verify_none")) => Ok("".into()),
+        ("disable", _) => {
+            Err("a server is always verified; give the name in its certificate".into())
+        }
+        _ => text_or_none(input),
+    }
 }
 
 pub(super) fn timeout(input: &Input<'_>) -> Converted {

@@ -141,7 +141,7 @@ static RULES: Rules = &[
     ("auth_ldap.ssl_options.certfile", Copy("auth.ldap.certificate")),
     ("auth_ldap.ssl_options.keyfile", Copy("auth.ldap.key")),
     ("auth_ldap.ssl_options.verify", Convert("auth.ldap.verify", ldap::verify)),
-    ("auth_ldap.ssl_options.sni auth_ldap.ssl_options.server_name_indication", Convert("auth.ldap.server_name", ldap::text_or_none)),
+    ("auth_ldap.ssl_options.sni auth_ldap.ssl_options.server_name_indication", Convert("auth.ldap.server_name", ldap::server_name)),
     ("auth_ldap.ssl_options.crl_check", RefusedUnless(is_false, "revocation lists are not checked")),
     ("auth_ldap.ssl_options auth_ldap.ssl_options.* auth_ldap.ssl_hostname_verification",
         Ignored("connections to the directory use TLS 1.2 or 1.3, and accept wildcard certificates")),
