@@ -28,7 +28,8 @@ fn guide(api: &Api) -> Runbook {
 }
 
 fn site(name: &str) -> (Node, Api, Client) {
-    let node = NodeBuilder::new().set("cluster.name", name).start();
+    let setup = NodeBuilder::new();
+    let node = if name.is_empty() { setup } else { setup.set("cluster.name", name) }.start();
     let (api, client) = (Api::new(node.http), channel(node.amqp).unwrap());
     (node, api, client)
 }
@@ -133,27 +134,56 @@ fn guide_moves_an_application_under_load() {
 }
 
 #[test]
-fn queue_link_leaves_messages_upstream_without_a_consumer() {
+fn queue_link_waits_for_a_consumer_and_for_room() {
     let (old, _, mut upstream) = site("old");
     let (_new, api, mut client) = site("new");
-    for client in [&mut upstream, &mut client] {
-        client.declare_queue(1, "events", DURABLE, &table! {}).unwrap();
-    }
-    publish(old.amqp, ("", "events"), &Properties::persistent(), 0..10);
+    upstream.declare_queue(1, "events", DURABLE, &table! {}).unwrap();
     put_upstream(&api, &remote_uri(old.amqp));
     follow(&api);
-    await_link(&api, |it| is_running(it) && it["backlog"] == 10);
-    assert_eq!(ready(&mut client, "events"), 0);
-    client.consume(1, "events", "c").unwrap();
-    assert!(client.await_deliveries(1, 10).unwrap().iter().map(number).eq(0..10));
-    client.cancel(1, "c").unwrap();
-    until("the link pauses", || upstream.inspect_queue(1, "events").unwrap().consumers == 0);
+    client.qos(1, 1, false).unwrap();
+    for kind in ["classic", "quorum"] {
+        publish(old.amqp, ("", "events"), &Properties::persistent(), 0..20);
+        let arguments = table! { "x-queue-type" => kind, "x-max-length" => 5_i64 };
+        client.declare_queue(1, "events", DURABLE, &arguments).unwrap();
+        await_link(&api, |it| is_running(it) && it["backlog"] == 20);
+        assert_eq!(ready(&mut client, "events"), 0);
+        client.consume(1, "events", kind).unwrap();
+        let mut missing: BTreeSet<usize> = (0..20).collect();
+        while !missing.is_empty() {
+            let delivery = client.await_delivery(1).unwrap();
+            missing.remove(&number(&delivery));
+            client.ack(1, delivery.tag, false).unwrap();
+        }
+        client.cancel(1, kind).unwrap();
+        until("the link pauses", || upstream.inspect_queue(1, "events").unwrap().consumers == 0);
+        client.delete_queue(1, "events").unwrap();
+    }
+}
+
+#[test]
+fn sites_never_share_an_upstream_queue() {
+    let (hub, ..) = site("hub");
+    let [mut first, mut second, mut twin] = ["", "", "twin"].map(site);
+    for (_, api, client) in [&mut first, &mut second] {
+        subscribe(client);
+        put_upstream(api, &remote_uri(hub.amqp));
+        follow(api);
+        await_link(api, is_running);
+    }
+    assert_success(&twin.1.put("cluster-name", &first.1.get_json("cluster-name")));
+    subscribe(&mut twin.2);
+    put_upstream(&twin.1, &remote_uri(hub.amqp));
+    follow(&twin.1);
+    await_link(&twin.1, |it| it["error"].as_str().is_some_and(|it| it.contains("its own name")));
+    send(hub.amqp, 0..10);
+    take_exactly(&mut first.2, "orders", 0..10);
+    take_exactly(&mut second.2, "orders", 0..10);
 }
 
 #[test]
 fn backlog_survives_an_outage_and_a_change_of_the_upstream() {
     let [(first, first_api, _), (second, ..), (mut node, api, mut client)] =
-        ["first", "second", "here"].map(site);
+        ["twin", "twin", "here"].map(site);
     let port = free_port();
     let proxy = Proxy::start(port, first.amqp);
     subscribe(&mut client);
@@ -207,7 +237,7 @@ fn link_that_is_removed_during_an_outage_cleans_up() {
 }
 
 #[test]
-fn link_of_a_policymaker_has_only_its_permissions() {
+fn policymaker_cannot_reach_another_virtual_host_through_a_link() {
     let (_node, api, mut client) = site("here");
     subscribe(&mut client);
     assert_success(&api.put("vhosts/private", &json!({})));
@@ -216,11 +246,13 @@ fn link_of_a_policymaker_has_only_its_permissions() {
         &api.put("permissions/%2F/maker", &json!({"configure": ".*", "write": ".*", "read": ".*"})),
     );
     let maker = api.login("maker", "secret");
-    let response = maker.put(UPSTREAM, &json!({"value": {"uri": "amqp:///private"}}));
-    if response.status < 300 {
-        follow(&maker);
-        await_link(&api, |it| it["error"].as_str().is_some_and(|it| it.contains("private")));
-    }
+    assert_eq!(maker.put(UPSTREAM, &json!({"value": {"uri": "amqp:///private"}})).status, 400);
+    let policy = json!({"pattern": "^events$", "definition": {"federation-upstream-set": "all"}});
+    assert_success(&maker.put("policies/%2F/follow", &policy));
+    put_upstream(&api, "amqp:///private");
+    await_link(&api, |it| it["error"].as_str().is_some_and(|it| it.contains("did not set")));
+    assert_eq!(maker.put("policies/%2F/follow", &policy).status, 400);
+    assert_eq!(maker.delete(UPSTREAM).status, 401);
     assert_eq!(api.get_json("queues/private"), json!([]));
 }
 

@@ -348,6 +348,8 @@ impl Publish {
 pub struct PublishOptions {
     /// Refuse with 404 if the routing key names no queue, and nack if the queue has just been deleted.
     pub requires_queue: bool,
+    /// Nack if the queue is full, whatever its overflow mode. Only for a link that names its queue.
+    pub needs_room: bool,
     /// Refuse with 406 if no queue would get the message.
     pub requires_route: bool,
     /// Also store the message as the retained message of its topic; an empty body deletes that.

@@ -171,7 +171,7 @@ impl<'a> Input<'a> {
         self.all.get(name).copied()
     }
 
-    /// Whether `key` belongs to a protocol plugin that is not enabled.
+    /// Whether `key` belongs to a plugin that is not enabled.
     fn is_disabled(&self, key: &str) -> bool {
         self.host.plugins.as_ref().is_some_and(|plugins| plugins.disables(key))
     }

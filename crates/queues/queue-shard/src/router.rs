@@ -29,6 +29,8 @@ pub struct Router {
 /// The message properties that affect how a queue stores and delivers a message.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DeliveryOptions {
+    /// A full queue refuses the message whatever its overflow mode.
+    pub needs_room: bool,
     pub persistent: bool,
     pub priority: Option<u8>,
     pub ttl: Option<Millis>,
@@ -53,6 +55,7 @@ impl Router {
     pub fn delivery_options(message: &Message) -> DeliveryOptions {
         let properties = message.properties();
         DeliveryOptions {
+            needs_room: false,
             persistent: !properties.is_transient(),
             priority: properties.priority,
             ttl: properties.expiration.and_then(|text| parse_expiration(text).ok()),

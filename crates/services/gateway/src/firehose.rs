@@ -95,7 +95,7 @@ impl Gateway {
             return;
         }
         self.offer_to_taps(&copy, targets);
-        let options = DeliveryOptions { persistent: false, priority: None, ttl: None };
+        let options = DeliveryOptions::default();
         self.outbox.stage_enqueues(&session.state, copy, &options, targets, ConfirmTarget::None);
     }
 }

@@ -120,6 +120,7 @@ impl Outbox {
             restored: None,
             admission: match target.mqtt_qos {
                 Some(qos) if qos == 0 || !options.persistent => Admission::Expendable,
+                _ if options.needs_room => Admission::MovedIfRoom,
                 _ => Admission::Normal,
             },
             confirm_target,

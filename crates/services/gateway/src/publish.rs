@@ -109,6 +109,7 @@ impl Gateway {
         self.check_user_id(&properties)?;
         let options = DeliveryOptions {
             persistent: true,
+            needs_room: publish.options.as_ref().is_some_and(|it| it.needs_room),
             ..delivery_options(&properties, expiration(&properties)?, true)
         };
         let mut target = None;
@@ -351,14 +352,15 @@ impl Gateway {
         let Some(claimed) = properties.user_id else { return Ok(()) };
         let session = self.phase.session()?;
         let user = &*session.principal.name;
-        let is_same_name = claimed == user.as_bytes();
+        let is_own = |name| session.principal.is_own_name(&session.state, name);
         if matches!(self.kind, Kind::InProcess { trusts_user_id: true })
-            || (is_same_name && session.principal.is_own_name(&session.state, user))
+            || str::from_utf8(claimed).is_ok_and(is_own)
             || session.access.user.tags.iter().any(|tag| tag == "impersonator")
         {
             return Ok(());
         }
-        let detail = if is_same_name { " of another authentication backend" } else { "" };
+        let detail =
+            if claimed == user.as_bytes() { " of another authentication backend" } else { "" };
         Err(Error::precondition(format!(
             "user_id property set to '{}' but authenticated user was '{user}'{detail}",
             String::from_utf8_lossy(claimed)
@@ -592,5 +594,5 @@ fn delivery_options(
 ) -> DeliveryOptions {
     let persistent =
         if is_confirmed { !properties.is_transient() } else { properties.is_persistent() };
-    DeliveryOptions { persistent, priority: properties.priority, ttl }
+    DeliveryOptions { persistent, priority: properties.priority, ttl, needs_room: false }
 }

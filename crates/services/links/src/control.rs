@@ -22,7 +22,10 @@ pub(crate) enum Operation {
     /// Of an exchange from another.
     Unbind(Binding),
     DeleteExchange(String),
-    DeleteQueue(String),
+    DeleteQueue {
+        queue: String,
+        if_empty: bool,
+    },
 }
 
 /// The ready messages and the consumers of a declared queue; zeros for other operations.
@@ -187,8 +190,8 @@ impl Operation {
             Self::DeleteExchange(exchange) => {
                 Request::ExchangeDelete { channel, exchange, if_unused: false }
             }
-            Self::DeleteQueue(queue) => {
-                Request::QueueDelete { channel, queue, if_unused: false, if_empty: false }
+            Self::DeleteQueue { queue, if_empty } => {
+                Request::QueueDelete { channel, queue, if_unused: false, if_empty }
             }
         }
     }
@@ -278,10 +281,13 @@ impl Operation {
                 exchange: name.into(),
                 ..<_>::default()
             })),
-            Self::DeleteQueue(name) => AMQPClass::Queue(Queue::Delete(queue::Delete {
-                queue: name.into(),
-                ..<_>::default()
-            })),
+            Self::DeleteQueue { queue, if_empty } => {
+                AMQPClass::Queue(Queue::Delete(queue::Delete {
+                    queue: queue.into(),
+                    if_empty,
+                    ..<_>::default()
+                }))
+            }
         }
     }
 }

@@ -7,9 +7,12 @@ use std::sync::Arc;
 use admin_api::links::federation::{self, FederationLink, Footprint};
 use admin_api::links::{self, ExchangeQueue, LinkKind, SHOVEL, lock_of, redacted_definition};
 use gateway::SHOVEL_NAME_PREFIX;
+use metadata::boot::INTERNAL_CLUSTER_ID;
 use metadata::objects::Name;
 use metadata::objects::parameter::{Parameter, RESTORE_PARAMETER};
 use metadata::state::State;
+
+use crate::static_shovel::name_own_queue;
 
 /// Jobs by the ID of their lock.
 pub(crate) type Jobs = BTreeMap<Name, Job>;
@@ -124,6 +127,17 @@ pub(crate) fn federation(state: &State, cluster_name: &str, limit: Option<u64>) 
     });
     // A policy can match any number of queues. A refused link needs a task only to keep its footprint.
     jobs.filter(|(id, job)| job.duty == Duty::Run || state.lock(id).is_some()).collect()
+}
+
+/// The jobs of the static shovels.
+pub(crate) fn configured(shovels: &[Parameter], state: &State) -> Jobs {
+    let cluster = state.global_parameter(INTERNAL_CLUSTER_ID).map_or_default(|it| it.value.clone());
+    let named = shovels.iter().map(|it| name_own_queue(it, &cluster));
+    named
+        .map(|it| {
+            (lock_of(&it), Job { definition: Definition::Shovel(it.into()), duty: Duty::Run })
+        })
+        .collect()
 }
 
 /// Adds the shovels of `state` to `jobs`, and the links that have left something behind.

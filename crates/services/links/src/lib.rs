@@ -41,6 +41,9 @@ use model::id::QueueId;
 pub trait LinkHost: Send + Sync {
     fn cluster_name(&self, state: &State) -> String;
 
+    /// Whether the name was set, and does not follow from that of a node.
+    fn has_cluster_name(&self, state: &State) -> bool;
+
     /// Returns whether a queue wants messages, once that differs from `known` or after a few seconds.
     /// `None` if no node serves the queue.
     fn demand(&self, queue: QueueId, known: Option<bool>) -> BoxFuture<'_, Option<bool>>;

@@ -232,15 +232,23 @@ pub(crate) async fn unbind(
 ///
 /// AMQP reveals the flags of a queue only by refusing a declaration that differs from them.
 /// RabbitMQ and Leveret name the first difference, and compare the arguments after the flags.
-async fn is_permanent(client: &mut Client, queue: &QueueTarget) -> Result<bool, Error> {
+/// `if_forbidden` is the result for a user who may not declare the queue.
+async fn is_permanent(
+    client: &mut Client,
+    queue: &QueueTarget,
+    if_forbidden: bool,
+) -> Result<bool, Error> {
     let arguments = queue.arguments.clone().filter(|_| !queue.name.starts_with("amq.gen-"));
     let Some(arguments) = arguments else { return Ok(false) };
     match declare(client, durable_queue(&queue.name, arguments)).await {
         Err(Error::Closed {
-            code: code::PRECONDITION_FAILED | code::ACCESS_REFUSED, text, ..
+            code: code @ (code::PRECONDITION_FAILED | code::ACCESS_REFUSED),
+            text,
+            ..
         }) => {
             client.reopen_channel().await?;
-            Ok(text.contains("inequivalent arg 'x-"))
+            Ok(text.contains("inequivalent arg 'x-")
+                || (if_forbidden && code == code::ACCESS_REFUSED))
         }
         result => result.map(|_| true),
     }

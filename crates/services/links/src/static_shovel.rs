@@ -21,18 +21,15 @@ use crate::endpoint::EndpointResult;
 pub fn parameter(name: &str, mut shovel: Value, default_vhost: &str) -> Result<Parameter, String> {
     let invalid = |reason: String| format!("static shovel '{name}' is invalid: {reason}");
     let mut named = shovel.clone();
-    replace_own_queue(&mut named, "own");
+    resolve_names(&mut named, "own");
     let spec = LinkSpec::of_shovel(name, &named["definition"]).map_err(invalid)?;
     for end in ["source", "destination"] {
         operations(&named[end]).map_err(invalid)?;
     }
-    // Nodes agree on the lock, and keep a position in a stream, while the shovel has the same ends.
-    let mut ends: Vec<String> = spec.uris().map(ToString::to_string).collect();
-    ends.extend(
-        ["src-queue", "dest-queue", "dest-exchange", "dest-exchange-key"]
-            .map(|key| shovel["definition"][key].to_string()),
-    );
-    shovel["revision"] = json!(crc32fast::hash(ends.join(" ").as_bytes()));
+    // Nodes agree on the lock, and keep a position in a stream, while the shovel has the same source.
+    let uris: Vec<String> = spec.source.uris.iter().map(ToString::to_string).collect();
+    let source = json!([uris, shovel["definition"]["src-queue"]]);
+    shovel["revision"] = json!(crc32fast::hash(source.to_string().as_bytes()));
     let vhost =
         spec.uris().find(|uri| uri.remote.is_none()).map_or(default_vhost, |uri| &uri.vhost);
     Ok(Parameter {
@@ -44,25 +41,32 @@ pub fn parameter(name: &str, mut shovel: Value, default_vhost: &str) -> Result<P
 }
 
 /// Replaces a source queue that the broker would name with a durable one, which keeps its messages while
-/// the shovel reconnects. The name of the cluster tells the queues of two sites apart.
-pub(crate) fn name_own_queue(shovel: &Parameter, cluster_name: &str) -> Parameter {
+/// the shovel reconnects. The cluster's ID tells the queues of two sites apart, whose names may be equal.
+pub(crate) fn name_own_queue(shovel: &Parameter, cluster_id: &Value) -> Parameter {
+    let hash = crc32fast::hash(format!("{cluster_id}{}", shovel.name).as_bytes());
     let mut shovel = shovel.clone();
-    replace_own_queue(&mut shovel.value, &format!("shovel.{:.30}.{cluster_name:.30}", shovel.name));
+    resolve_names(&mut shovel.value, &format!("shovel.{:.50}.{hash:08x}", shovel.name));
     shovel
 }
 
-/// An empty name stands for the queue that was declared last.
-fn replace_own_queue(shovel: &mut Value, own_name: &str) {
-    let mut last = Value::from("");
-    for fields in shovel["source"].as_array_mut().into_iter().flatten() {
-        let is_unnamed = fields["queue"].as_str().is_none_or(str::is_empty);
-        if fields["method"] == "queue.declare" {
-            if is_unnamed {
-                *fields = json!({"method": "queue.declare", "queue": own_name, "durable": true, "arguments": fields["arguments"]});
+/// As in AMQP, an empty name stands for the queue that was declared last, and so does an empty key beside it.
+fn resolve_names(shovel: &mut Value, own_name: &str) {
+    let is_empty = |value: &Value| value.as_str().is_none_or(str::is_empty);
+    let mut last = Value::Null;
+    for end in ["destination", "source"] {
+        last = "".into();
+        for fields in shovel[end].as_array_mut().into_iter().flatten() {
+            if fields["method"] == "queue.declare" {
+                if is_empty(&fields["queue"]) && end == "source" {
+                    *fields = json!({"method": "queue.declare", "queue": own_name, "durable": true, "arguments": fields["arguments"]});
+                }
+                last = fields["queue"].clone();
+            } else if is_empty(&fields["queue"]) {
+                fields["queue"] = last.clone();
+                if fields["method"] == "queue.bind" && is_empty(&fields["routing_key"]) {
+                    fields["routing_key"] = last.clone();
+                }
             }
-            last = fields["queue"].clone();
-        } else if is_unnamed {
-            fields["queue"] = last.clone();
         }
     }
     if shovel["definition"]["src-queue"] == "" {
@@ -160,4 +164,32 @@ fn operation(fields: &Value) -> Result<Operation, String> {
             ));
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn empty_names_are_resolved_and_own_queues_differ() {
+        let declarations = |queue| json!([{"method": "queue.declare", "queue": queue}, {"method": "queue.bind", "exchange": "x"}]);
+        let shovel = json!({
+            "definition": {"src-uri": "amqp://far", "src-queue": "", "dest-uri": "amqp://"},
+            "source": declarations(""), "destination": declarations("in"),
+        });
+        let named = |suffix: &str, cluster: &str| {
+            let shovel = parameter(&("long".repeat(20) + suffix), shovel.clone(), "/").unwrap();
+            name_own_queue(&shovel, &cluster.into()).value
+        };
+        let [own, other_shovel, other_site] = [named("a", "1"), named("b", "1"), named("a", "2")];
+        assert_eq!(
+            own["destination"][1],
+            json!({"method": "queue.bind", "exchange": "x", "queue": "in", "routing_key": "in"})
+        );
+        assert_eq!(own["source"][1]["queue"], own["definition"]["src-queue"]);
+        assert!(
+            own["definition"] != other_shovel["definition"]
+                && own["definition"] != other_site["definition"]
+        );
+    }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::links::federation::has_upstreams;
-use admin_api::links::{LinkState, LinkStatus, lock_of};
+use admin_api::links::{LinkState, LinkStatus};
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -32,7 +32,7 @@ use crate::context::LinkContext;
 use crate::job::{self, Definition, Duty, Job, Jobs};
 use crate::ownership::{Action, Ownership};
 use crate::task::{self, Exit};
-use crate::{LinkHost, exchange_queue, federation, static_shovel};
+use crate::{LinkHost, exchange_queue, federation};
 
 /// The minimum time between two derivations of the federation links, which any declaration can change.
 const DERIVE_INTERVAL: Duration = Duration::from_millis(100);
@@ -75,14 +75,6 @@ impl Supervisor {
         let store = Arc::clone(&gateway.metadata_store);
         let mut stopping = self.is_stopping.subscribe();
         let mut changes = store.subscribe();
-        let static_jobs = static_shovels.iter().map(|shovel| {
-            let shovel = static_shovel::name_own_queue(shovel, &host.cluster_name(&store.state()));
-            (
-                lock_of(&shovel),
-                Job { definition: Definition::Shovel(shovel.into()), duty: Duty::Run },
-            )
-        });
-        let static_jobs = static_jobs.collect();
         let mut driver = Driver {
             supervisor: self,
             gateway,
@@ -91,7 +83,7 @@ impl Supervisor {
             node_name,
             ownership: Ownership::new(store.local_node.local),
             pending: FuturesUnordered::new(),
-            static_jobs,
+            static_shovels,
             federation_jobs: Jobs::new(),
             derive_at: Instant::now(),
             has_failed: false,
@@ -201,7 +193,7 @@ struct Driver<'a> {
     node_name: String,
     ownership: Ownership,
     pending: FuturesUnordered<BoxFuture<'static, Event>>,
-    static_jobs: Jobs,
+    static_shovels: &'a [Parameter],
     /// May be outdated, which is why a link checks again before it cleans up.
     federation_jobs: Jobs,
     /// The earliest time for the next derivation.
@@ -226,7 +218,7 @@ impl Driver<'_> {
             Derivation::Current
         };
         let mut jobs = self.federation_jobs.clone();
-        jobs.extend(self.static_jobs.clone());
+        jobs.extend(job::configured(self.static_shovels, state));
         (job::complete(jobs, state, limit), derivation)
     }
 

@@ -84,7 +84,7 @@ pub enum PolicyCommand {
     /// Lists the federation links of all virtual hosts with their state.
     FederationStatus {
         /// Omit the links that run without a problem.
-        #[arg(long)]
+        #[arg(long = "only-down")]
         only_down: bool,
     },
     /// Restarts a federation link.

@@ -36,6 +36,7 @@ use admin_api::{AdminApi, from_json, version};
 use axum::http::{HeaderMap, StatusCode, header};
 use futures_util::future::BoxFuture;
 use memchr::memmem;
+use metadata::boot::INTERNAL_CLUSTER_ID;
 use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers};
 use metadata::copies::is_mirroring_key;
 use metadata::federation::{UPSTREAM, UPSTREAM_SET};
@@ -595,6 +596,9 @@ fn add_entry(
             command.encode_checked()?;
             commands.push(command);
         }
+        // Clusters that import one file must remain distinct.
+        Section::GlobalParameters
+            if entry.get("name").is_some_and(|it| it == INTERNAL_CLUSTER_ID) => {}
         Section::GlobalParameters => {
             let value = entry.get("value").cloned().unwrap_or_default();
             let parameter = GlobalParameter { name: name?.into(), value };

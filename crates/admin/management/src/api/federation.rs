@@ -87,11 +87,16 @@ pub(crate) fn describe<'a>(
                 || LinkStatus { since_ms: now_ms(), progress, ..LinkStatus::default() };
             add(&link, reports.remove(&*link.id()).cloned().unwrap_or_else(unreported), false);
         }
-        for Footprint { link, .. } in footprints.iter().filter(|it| **it.link.vhost() == *vhost) {
+        for old in footprints.iter().filter(|it| **it.link.vhost() == *vhost) {
             if let Some(report) =
-                reports.get(&*link.id()).filter(|it| it.progress.state != LinkState::Starting)
+                reports.get(&*old.link.id()).filter(|it| it.progress.state != LinkState::Starting)
             {
-                add(link, LinkStatus::clone(report), true);
+                // Messages wait for a link that was moved to another cluster, so its failure matters.
+                let is_moved = |new: &Footprint| {
+                    new.link.has_same_purpose(&old.link)
+                        && new.upstream_cluster != old.upstream_cluster
+                };
+                add(&old.link, LinkStatus::clone(report), !footprints.iter().any(is_moved));
             }
         }
     }
@@ -106,9 +111,9 @@ pub(super) async fn loss(cx: &RequestContext, after: &State) -> Vec<QueueLoss> {
         footprints.filter(|it| it.link.upstream.cleans_up && cx.can_view_vhost(it.link.vhost()))
     {
         let vhost = link.vhost();
-        let links = remaining
-            .entry(vhost.clone())
-            .or_insert_with(|| [&*cx.state, after].map(|it| federation::links(it, vhost, "")));
+        let links = remaining.entry(vhost.clone()).or_insert_with(|| {
+            [&*cx.state, after].map(|it| federation::links(it, vhost, "").collect::<Vec<_>>())
+        });
         if links.each_ref().map(|links| links.iter().any(|it| it.has_same_purpose(&link)))
             == [true, false]
         {
@@ -121,12 +126,8 @@ pub(super) async fn loss(cx: &RequestContext, after: &State) -> Vec<QueueLoss> {
         let progress = reports.iter().find(|it| it.name == id).map(|it| &it.progress);
         let messages = progress.and_then(|it| Some(it.backlog? + it.pending));
         let (vhost, name) = (link.uri().vhost.clone(), link.source_queue());
-        QueueLoss {
-            vhost,
-            name,
-            messages: messages.unwrap_or(0),
-            may_lose_more: messages.is_none(),
-        }
+        // The link counts its backlog only every few seconds.
+        QueueLoss { vhost, name, messages: messages.unwrap_or(0), may_lose_more: true }
     };
     removed.into_iter().map(describe).collect()
 }
@@ -143,11 +144,11 @@ pub(super) fn parameter(
     owner: Option<&Owner>,
 ) -> Result<Parameter, String> {
     validate_name(component, name.to_owned()).map_err(|error| error.reason)?;
-    let owner = if component == UPSTREAM {
-        parse_upstream(vhost, name, value, None).and(Ok(owner))?
+    if component == UPSTREAM {
+        parse_upstream(vhost, name, value, None)?;
     } else {
-        federation::check_set(name, value).and(Ok(None))?
-    };
+        federation::check_set(name, value)?;
+    }
     let value = json!({"definition": value, "owner": owner});
     Ok(Parameter { component: component.into(), vhost: vhost.into(), name: name.into(), value })
 }
@@ -166,9 +167,22 @@ fn parse_upstream(
     })
 }
 
-/// Creates or replaces an upstream, which the user then owns, or a set. The caller checks access to the
+/// Changing the upstream or set of another user could delete the backlog of any exchange.
+pub(super) fn require_owner(
+    cx: &RequestContext,
+    [component, vhost, name]: [&str; 3],
+) -> ApiResult<()> {
+    let is_own = |owner: Owner| owner.name() == &*cx.user.name;
+    match cx.state.parameter(component, vhost, name) {
+        Some(old) if !Owner::of(old).is_some_and(is_own) => cx.require_administrator(),
+        _ => Ok(()),
+    }
+}
+
+/// Creates or replaces an upstream or a set, which the user then owns. The caller checks access to the
 /// virtual host.
 pub(super) async fn put(cx: &RequestContext, path: [&str; 3], value: &Value) -> ApiResult {
+    require_owner(cx, path)?;
     let owner = (!cx.user.is_administrator()).then(|| Owner::new(&cx.user));
     let parameter =
         parameter(path, value, owner.as_ref()).map_err(|reason| validation_error(&reason))?;

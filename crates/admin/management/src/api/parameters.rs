@@ -136,6 +136,10 @@ async fn delete(cx: RequestContext) -> ApiResult {
             policies::remove_operator(&cx, vhost, name).await
         }
         SHOVEL => remove(&cx, "Shovel", [component, vhost, name]).await,
+        UPSTREAM | UPSTREAM_SET => {
+            federation::require_owner(&cx, [component, vhost, name])?;
+            remove(&cx, "Parameter", [component, vhost, name]).await
+        }
         _ => remove(&cx, "Parameter", [component, vhost, name]).await,
     }
 }

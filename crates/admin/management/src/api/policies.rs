@@ -244,8 +244,13 @@ pub(super) fn requested(cx: &RequestContext, body: &JsonObject) -> ApiResult<Pol
     let [vhost, name] = ["vhost", "name"].map(|key| cx.param(key).unwrap_or_default());
     let mut policy = parse(body, vhost, name)?;
     if !cx.user.is_administrator() {
-        let redirects = policy.definition.contains_key("dead-letter-exchange");
+        let redirects = policy.definition.contains_key("dead-letter-exchange")
+            || metadata::federation::selection(&policy.definition).is_some();
         policy.owner = redirects.then(|| cx.actor.as_str().into());
+        let upstreams = admin_api::links::federation::upstreams(&cx.state, &policy);
+        if let Some(other) = upstreams.iter().find(|it| !it.belongs_to(&cx.actor)) {
+            return Err(ApiError::bad_request(other.borrowing_refusal(&cx.actor)));
+        }
     }
     Ok(policy)
 }

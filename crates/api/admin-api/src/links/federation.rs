@@ -55,6 +55,9 @@ pub struct FederationLink {
     pub upstream: Arc<Upstream>,
     /// The name of this cluster.
     pub cluster_name: Name,
+    /// The policymaker whose policy selects the upstream, if another user has set that.
+    #[serde(skip)]
+    pub borrower: Option<Name>,
 }
 
 impl FederationLink {
@@ -186,7 +189,8 @@ impl FederationLink {
             let advice = "shorten the name of the exchange, the vhost or the cluster";
             return Some(format!("the name of its upstream queue exceeds 253 bytes; {advice}"));
         }
-        self.upstream.owner_refusal(state)
+        let borrowed = self.borrower.as_ref().map(|user| self.upstream.borrowing_refusal(user));
+        borrowed.or_else(|| self.upstream.owner_refusal(state))
     }
 }
 
@@ -198,6 +202,8 @@ pub struct Footprint {
     pub link: FederationLink,
     /// The name by which the upstream is recognised under another address.
     pub upstream_cluster: String,
+    /// Whether the queue has received all bindings, so that a predecessor can give up its own.
+    pub is_bound: bool,
 }
 
 impl Footprint {
@@ -220,36 +226,39 @@ pub fn has_upstreams(state: &State, vhost: &str) -> bool {
 }
 
 /// The links of `vhost`, those of exchanges first.
-pub fn links(state: &State, vhost: &str, cluster_name: &str) -> Vec<FederationLink> {
-    let (mut links, mut by_policy) = (Vec::new(), BTreeMap::new());
-    let cluster_name = Name::from(cluster_name);
-    for (object, policy) in
-        has_upstreams(state, vhost).then(|| state.federated(vhost)).into_iter().flatten()
-    {
+pub fn links<'a>(
+    state: &'a State,
+    vhost: &'a str,
+    cluster_name: &str,
+) -> impl Iterator<Item = FederationLink> + use<'a> {
+    let (cluster_name, mut by_policy) = (Name::from(cluster_name), BTreeMap::new());
+    let objects = has_upstreams(state, vhost).then(|| state.federated(vhost));
+    objects.into_iter().flatten().flat_map(move |(object, policy)| {
         let (kind, name) = match object {
             Federated::Exchange(exchange) => (FederationKind::Exchange, &exchange.name),
             Federated::Queue(queue) => (FederationKind::Queue, &queue.name),
         };
         let upstreams = by_policy.entry(&policy.name).or_insert_with(|| upstreams(state, policy));
-        links.extend(upstreams.iter().map(|upstream| FederationLink {
+        let links = upstreams.iter().map(|upstream| FederationLink {
             kind,
             name: Name::clone(name),
             upstream: Arc::clone(upstream),
             cluster_name: Name::clone(&cluster_name),
-        }));
-    }
-    links
+            borrower: policy.owner.clone().filter(|user| !upstream.belongs_to(user)),
+        });
+        links.collect::<Vec<_>>()
+    })
 }
 
 /// The [`links`] of `vhost`, each with the reason if it must not run. They share `limit` with shovels.
-pub fn assess(
-    state: &State,
-    vhost: &str,
+pub fn assess<'a>(
+    state: &'a State,
+    vhost: &'a str,
     cluster_name: &str,
     limit: Option<u64>,
-) -> impl Iterator<Item = (FederationLink, Option<String>)> {
+) -> impl Iterator<Item = (FederationLink, Option<String>)> + use<'a> {
     let numbers = shovels(state, vhost).count() as u64..;
-    links(state, vhost, cluster_name).into_iter().zip(numbers).map(move |(link, number)| {
+    links(state, vhost, cluster_name).zip(numbers).map(move |(link, number)| {
         let refusal = match limit {
             Some(limit) if number >= limit => Some(format!(
                 "the vhost has more than {limit} shovels and links; raise limits.shovels_per_vhost"

@@ -22,7 +22,7 @@ pub struct Policy {
     pub definition: Map<String, Value>,
     /// Only the matching policy with the highest priority applies.
     pub priority: i64,
-    /// The policymaker who has set the dead letter keys, which are then confined.
+    /// The policymaker who has set the dead letter or federation keys, which are then confined.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<Name>,
 }

@@ -46,6 +46,10 @@ impl LinkHost for Node {
         cluster_name(state, &self.config)
     }
 
+    fn has_cluster_name(&self, state: &State) -> bool {
+        state.global_parameter("cluster_name").is_some() || !self.config.cluster.name.is_empty()
+    }
+
     fn demand(&self, queue: QueueId, known: Option<bool>) -> BoxFuture<'_, Option<bool>> {
         Box::pin(async move {
             // A group that hibernates without a leader has no consumers.

@@ -1,4 +1,4 @@
-//! RabbitMQ's list of enabled plugins, which decides whether MQTT and STOMP are served.
+//! RabbitMQ's list of enabled plugins, which decides whether MQTT, STOMP and static shovels run.
 
 use super::convert::join_address;
 use super::{Origin, Outcome, RawValue, Translation};
@@ -39,10 +39,14 @@ impl EnabledPlugins {
         })
     }
 
-    /// Whether `key` belongs to a protocol plugin that is not enabled.
+    /// Whether `key` belongs to the shovel plugin or a protocol plugin, and that is not enabled.
     pub(super) fn disables(&self, key: &str) -> bool {
         let prefix = key.split('.').next();
+        let has_shovels = || {
+            ["shovel", "shovel_management", "shovel_prometheus"].iter().any(|it| self.enables(it))
+        };
         PROTOCOLS.iter().any(|(name, _)| prefix == Some(name) && !self.enables(name))
+            || (prefix == Some("shovel") && !has_shovels())
     }
 
     /// Warns of each name that is misspelt, or whose features are missing.

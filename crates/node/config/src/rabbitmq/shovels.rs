@@ -82,6 +82,7 @@ fn add(shovel: &mut Value, end: Option<&str>, settings: &Term) -> Result<(), Str
             // Every message is mandatory, and a static shovel cannot delete itself.
             ("mandatory", _) => {}
             ("delete_after", _) if text()? == "never" => {}
+            _ if key.contains(':') => return Err("a URI is outside its list".to_owned()),
             _ => return Err(format!("{key:.40} is not supported here")),
         }
     }

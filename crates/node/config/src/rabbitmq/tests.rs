@@ -705,6 +705,11 @@ fn directory_settings_that_would_admit_too_much_stop_the_start() {
         ("auth_ldap.queries.topic_access = {in_group, \"cn=a\"}", "need an account"),
         ("auth_ldap.queries.topic_access = {in_grup, \"cn=a\"}", "is not a query"),
         ("auth_ldap.ssl_options.crl_check = true", "revocation lists"),
+        ("auth_ldap.ssl_options.sni = disable", "name in its certificate"),
+        (
+            "auth.backends = ldap+internal\nauth_ldap.queries.tags = [{a, {constant, true}}]",
+            "internal user",
+        ),
     ] {
         assert_refused(&format!("{DIRECTORY}{QUERIES}{line}"), reason);
     }
@@ -716,6 +721,7 @@ fn invalid_static_shovel_is_named_without_its_password() {
         r#"{source, [{uris, ["amqp://a:secret@b"]}]}"#,
         r#"{source, [{uris, "amqp://a:secret@b"}, {queue, <<"q">>}]}, {destination, [{uris, ["amqp://"]}]}"#,
         r#"{source, [{url, "amqp://a:secret@b"}]}"#,
+        r#"{source, [{uris, []}, "amqp://a:secret@b"]}"#,
     ] {
         let erlang = format!("[{{rabbitmq_shovel, [{{shovels, [{{feed, [{settings}]}}]}}]}}].");
         let Translation { entries, errors, .. } = translate_erlang("", &erlang);

@@ -10,8 +10,11 @@ use std::time::Duration;
 use admin_api::links::EndpointUri;
 use admin_api::links::federation::{FederationLink, Footprint, SUFFIXES};
 use client_api::request::{Binding as BindingRequest, ExchangeDeclare, QueueDeclare};
+use metadata::boot::INTERNAL_CLUSTER_ID;
+use metadata::command::Command;
 use metadata::objects::binding::Binding;
 use metadata::objects::exchange::ExchangeKind;
+use metadata::objects::parameter::GlobalParameter;
 use metadata::state::State;
 use model::refusal::code;
 use tokio::sync::mpsc;
@@ -36,11 +39,14 @@ pub(super) async fn run_source(
     uri: &EndpointUri,
     channels: SourceChannels,
 ) -> EndpointResult {
+    if !cx.host.has_cluster_name(&cx.gateway.metadata_store.state()) {
+        name_cluster(cx).await?;
+    }
     let mut upstream = Upstream { uri: uri.to_string(), ..Upstream::default() };
     let saved = Footprint::load(&cx.gateway.metadata_store.state(), link);
-    if let Some(Footprint { upstream_cluster, .. }) = &saved {
+    if let Some(Footprint { upstream_cluster, is_bound, .. }) = &saved {
         // A cleanup must use the latest credentials and mode, even if they never get to connect.
-        record(cx, link, upstream_cluster).await?;
+        record(cx, link, upstream_cluster, *is_bound).await?;
         // A link that has been replaced only empties its queue.
         if !is_derived(cx, link) {
             upstream.cluster_name.clone_from(upstream_cluster);
@@ -48,9 +54,20 @@ pub(super) async fn run_source(
             return cx.consume(uri, None, channels).await;
         }
     }
-    let control = Control::open(cx, "source", uri).await?;
+    let mut control = Control::open(cx, "source", uri).await?;
+    let queue = link.source_queue();
+    if saved.is_none()
+        && control
+            .find(Operation::find_queue(&queue))
+            .await?
+            .is_some_and(|(_, consumers)| consumers > 0)
+    {
+        return Err(format!(
+            "another link consumes from queue '{queue}' of {uri}; stop it, or give each cluster its own name"
+        ));
+    }
     upstream.cluster_name = control.cluster_name();
-    record(cx, link, &upstream.cluster_name).await?;
+    record(cx, link, &upstream.cluster_name, saved.is_some_and(|it| it.is_bound)).await?;
     let mut follower = Follower::new(cx, link, control, channels.events.clone());
     upstream.is_unlimited = follower.declare_queue().await?;
     upstream.notice = (!upstream.is_unlimited).then(|| {
@@ -78,9 +95,29 @@ pub(super) async fn run_source(
     Ok(())
 }
 
+/// Makes the default name unique and permanent, because it names the upstream queues. All links then
+/// restart with it.
+async fn name_cluster(cx: &LinkContext) -> EndpointResult {
+    let store = &cx.gateway.metadata_store;
+    let id = store
+        .state()
+        .global_parameter(INTERNAL_CLUSTER_ID)
+        .map_or_default(|it| it.value.to_string());
+    let value = format!("leveret-{:08x}", crc32fast::hash(id.as_bytes())).into();
+    let name = GlobalParameter { name: "cluster_name".into(), value };
+    store.submit(Command::PutGlobalParameter(name)).await.map_err(|refusal| refusal.text)?;
+    std::future::pending().await
+}
+
 /// Saves the link's footprint. Call before anything is declared.
-async fn record(cx: &LinkContext, link: &FederationLink, upstream_cluster: &str) -> EndpointResult {
-    let footprint = Footprint { link: link.clone(), upstream_cluster: upstream_cluster.to_owned() };
+async fn record(
+    cx: &LinkContext,
+    link: &FederationLink,
+    upstream_cluster: &str,
+    is_bound: bool,
+) -> EndpointResult {
+    let footprint =
+        Footprint { link: link.clone(), upstream_cluster: upstream_cluster.to_owned(), is_bound };
     if Footprint::load(&cx.gateway.metadata_store.state(), link).as_ref() == Some(&footprint) {
         return Ok(());
     }
@@ -170,7 +207,13 @@ impl<'a> Follower<'a> {
             declare.kind = ExchangeKind::Fanout.to_string();
             self.control.perform(Operation::Exchange(declare)).await?;
         }
-        self.switch(old, new).await
+        self.switch(old, new).await?;
+        record(self.cx, self.link, &self.control.cluster_name(), !self.lacks_bindings()).await
+    }
+
+    /// A key that AMQP cannot carry has never been bound.
+    fn lacks_bindings(&self) -> bool {
+        self.refused.keys().any(|(key, _)| key.len() <= usize::from(u8::MAX))
     }
 
     /// Declares the upstream's exchange like the local one, if it is missing.
@@ -206,6 +249,10 @@ impl<'a> Follower<'a> {
         self.control.perform(Operation::Bind(to_queue)).await?;
         for binding in self.bindings.iter().cloned().collect::<Vec<_>>() {
             self.send(true, &binding).await?;
+        }
+        // The other exchange may have the bindings that were refused. Both feed the same queue.
+        if self.lacks_bindings() {
+            return Ok(());
         }
         self.control.perform(Operation::DeleteExchange(self.own_exchange(old))).await.map(drop)
     }

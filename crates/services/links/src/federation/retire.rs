@@ -6,9 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::links::federation::{self, FederationLink, Footprint, SUFFIXES};
-use admin_api::links::{LinkProgress, LinkState, LinkStatus};
+use admin_api::links::{EndpointUri, LinkProgress, LinkState, LinkStatus};
+use client_api::request::QueueDeclare;
 use metadata::command::Command;
+use metadata::objects::Name;
 use metadata::state::State;
+use model::refusal::code;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -23,35 +26,50 @@ const MAX_RETRY_DELAY: Duration = Duration::from_mins(1);
 /// How long an upstream may be unreachable before its queue is left to its operator.
 const MAX_OUTAGE: Duration = Duration::from_hours(7 * 24);
 
+const PROBE_DELAY: Duration = Duration::from_secs(1);
+const WAITING: &str =
+    "its queue keeps its backlog until the exchange's other links have all their bindings";
+
 /// The fate of the queue.
 #[derive(Debug, PartialEq, Eq)]
 enum Plan {
-    /// A current link uses it, or the user wants it to stay.
+    /// The user wants it to stay.
     Leave,
-    /// A current link may turn out to use it.
+    /// A current link may turn out to use it, or is not ready to replace it.
     Wait,
     Drain,
     Delete,
 }
 
+/// The current exchange links in the virtual host of `link`.
+fn current<'a>(
+    cx: &LinkContext,
+    state: &'a State,
+    link: &'a FederationLink,
+) -> impl Iterator<Item = FederationLink> + use<'a> {
+    federation::links(state, link.vhost(), &cx.host.cluster_name(state))
+        .take_while(|it| it.kind == link.kind)
+}
+
 /// Whether the current definitions yield a link with the same queue and lock.
 pub(super) fn is_derived(cx: &LinkContext, link: &FederationLink) -> bool {
     let state = cx.gateway.metadata_store.state();
-    let current = federation::links(&state, link.vhost(), &cx.host.cluster_name(&state));
-    current.iter().any(|it| it.has_same_purpose(link) && it.id() == link.id())
+    current(cx, &state, link).any(|it| it.has_same_purpose(link) && it.id() == link.id())
 }
 
-/// `current` has the links of the virtual host, each with the name of its upstream cluster if known.
-fn plan(old: &Footprint, current: &[(FederationLink, Option<String>)]) -> Plan {
-    let place = |link: &FederationLink| (link.kind, link.uri().vhost.clone(), link.source_queue());
-    let namesakes = || current.iter().filter(|(link, _)| place(link) == place(&old.link));
-    if !old.link.upstream.cleans_up
-        || namesakes().any(|(_, cluster)| cluster.as_ref() == Some(&old.upstream_cluster))
-    {
+/// Whether two links would share a queue if their URIs led to one broker.
+fn are_namesakes(a: &FederationLink, b: &FederationLink) -> bool {
+    a.uri().vhost == b.uri().vhost && a.source_queue() == b.source_queue()
+}
+
+/// `related` has the successor and the namesakes of `old`, each with whether it is bound.
+fn plan(old: &FederationLink, related: &[(FederationLink, bool)]) -> Plan {
+    let is_replaced = related.iter().any(|(link, _)| link.has_same_purpose(old));
+    if !is_replaced && !old.upstream.cleans_up {
         Plan::Leave
-    } else if namesakes().any(|(_, cluster)| cluster.is_none()) {
+    } else if related.iter().any(|(_, is_bound)| !is_bound) {
         Plan::Wait
-    } else if current.iter().any(|(link, _)| link.has_same_purpose(&old.link)) {
+    } else if is_replaced {
         Plan::Drain
     } else {
         Plan::Delete
@@ -101,17 +119,33 @@ async fn try_retire(
 ) -> Result<bool, String> {
     let store = &cx.gateway.metadata_store;
     store.submit(Command::barrier()).await.map_err(|refusal| refusal.text)?;
-    let is_draining = match current_plan(cx, link, &store.state())? {
+    let state = store.state();
+    let is_draining = match current_plan(cx, link, &state)? {
         // The supervisor is about to start it again.
         _ if is_derived(cx, link) => return Ok(false),
         Plan::Leave => return Ok(true),
-        Plan::Wait => return Ok(false),
+        Plan::Wait => return Err(WAITING.to_owned()),
         plan => plan == Plan::Drain,
     };
     let (uris, queue) = (&link.upstream.uris, link.source_queue());
+    let namesakes: Vec<_> =
+        current(cx, &state, link).filter(|it| are_namesakes(it, link)).collect();
+    let is_own = Footprint::load(&state, link).is_some_and(|it| it.is_bound);
+    drop(state);
+    if link.uri().remote.is_none() && is_own && !is_draining && namesakes.is_empty() {
+        return delete_locally(cx, link).await.map(|()| true);
+    }
     let mut control = Control::open(cx, "source", &uris[attempt % uris.len()]).await?;
+    for other in &namesakes {
+        let uris = &other.upstream.uris;
+        if is_same_broker(cx, &mut control, &uris[attempt % uris.len()]).await? {
+            control.close().await;
+            return Ok(true);
+        }
+    }
     // The consumer may be a cluster of the same name that has taken over, or a connection that is gone.
-    let (ready, consumers) = control.find(Operation::find_queue(&queue)).await?.unwrap_or_default();
+    let counts = control.find(Operation::find_queue(&queue)).await?;
+    let (ready, consumers) = counts.unwrap_or_default();
     if consumers > 0 {
         control.close().await;
         return Err(format!("queue '{queue}' still has a consumer"));
@@ -124,7 +158,10 @@ async fn try_retire(
     // Messages that were routed just now may not be counted yet.
     let is_done = !is_draining || (ready == 0 && !was_bound);
     if is_done {
-        control.perform(Operation::DeleteQueue(queue)).await?;
+        tracing::info!(vhost = %link.vhost(), link = %cx.definition, queue, messages = ready, "deleting the upstream queue");
+        // A queue whose node is down is not found either, but cannot be deleted on a condition.
+        let if_empty = is_draining && counts.is_none();
+        control.perform(Operation::DeleteQueue { queue, if_empty }).await?;
     }
     control.close().await;
     if ready > 0 && is_draining {
@@ -133,18 +170,45 @@ async fn try_retire(
     Ok(is_done)
 }
 
+/// Whether `uri` leads to the broker of `control`. Names do not tell, because many keep the default.
+async fn is_same_broker(
+    cx: &LinkContext,
+    control: &mut Control<'_>,
+    uri: &EndpointUri,
+) -> Result<bool, String> {
+    let queue = format!("federation: probe {:032x}", rand::random::<u128>());
+    let find = Operation::find_queue(&queue);
+    control
+        .perform(Operation::Queue(QueueDeclare { queue, exclusive: true, ..<_>::default() }))
+        .await?;
+    // Another node may learn of the queue a little later.
+    sleep(PROBE_DELAY).await;
+    let mut other = Control::open(cx, "probe", uri).await?;
+    let outcome = other.attempt(find).await?;
+    other.close().await;
+    Ok(!matches!(outcome, Err((code::NOT_FOUND, _))))
+}
+
+/// Needs no permission: the objects are the link's own, and must go even if its user has gone first.
+async fn delete_locally(cx: &LinkContext, link: &FederationLink) -> Result<(), String> {
+    let (vhost, queue) = (Name::from(&*link.uri().vhost), link.source_queue());
+    // The exchanges are auto-delete.
+    let delete = Command::DeleteQueue { vhost, name: queue.into(), id: None, term: None };
+    cx.gateway.metadata_store.submit(delete).await.map(drop).map_err(|refusal| refusal.text)
+}
+
 fn current_plan(cx: &LinkContext, link: &FederationLink, state: &State) -> Result<Plan, String> {
     let is_gone = link.uri().remote.is_none() && state.vhost(&link.uri().vhost).is_none();
-    let Some(old) = Footprint::load(state, link).filter(|_| !is_gone) else {
+    if is_gone || Footprint::load(state, link).is_none() {
         return Ok(Plan::Leave);
+    }
+    let related =
+        current(cx, state, link).filter(|it| it.has_same_purpose(link) || are_namesakes(it, link));
+    let with_progress = |it: FederationLink| {
+        let is_bound = Footprint::load(state, &it).is_some_and(|saved| saved.is_bound);
+        (it, is_bound)
     };
-    let with_cluster = |it: FederationLink| {
-        let cluster = Footprint::load(state, &it).map(|saved| saved.upstream_cluster);
-        (it, cluster)
-    };
-    let current = federation::links(state, link.vhost(), &cx.host.cluster_name(state));
-    let exchanges = current.into_iter().take_while(|it| it.kind == link.kind);
-    match plan(&old, &exchanges.map(with_cluster).collect::<Vec<_>>()) {
+    match plan(link, &related.map(with_progress).collect::<Vec<_>>()) {
         Plan::Drain if let Some(refusal) = link.refusal(state) => Err(refusal),
         plan => Ok(plan),
     }
@@ -179,28 +243,21 @@ mod tests {
     fn a_queue_is_deleted_only_if_no_link_can_need_its_messages() {
         let old = link("exchange", &json!({"uri": "amqp://old"}));
         let moved = link("exchange", &json!({"uri": "amqp://new"}));
-        let redirected = link("exchange", &json!({"uri": "amqp://old", "exchange": "y"}));
         let mut renamed = old.clone();
         Arc::make_mut(&mut renamed.upstream).definition.name = "other".into();
-        let footprint =
-            |link: &FederationLink| Footprint { link: link.clone(), upstream_cluster: "a".into() };
-        for (current, cluster, expected) in [
-            (&moved, None, Plan::Wait),
-            (&moved, Some("a"), Plan::Leave),
-            (&moved, Some("b"), Plan::Drain),
-            (&redirected, None, Plan::Drain),
-            (&renamed, None, Plan::Wait),
-            (&renamed, Some("a"), Plan::Leave),
-            (&renamed, Some("b"), Plan::Delete),
-        ] {
-            assert_eq!(
-                plan(&footprint(&old), &[(current.clone(), cluster.map(Into::into))]),
-                expected
-            );
-        }
-        assert_eq!(plan(&footprint(&old), &[]), Plan::Delete);
         let kept =
             link("exchange", &json!({"uri": "amqp://old", "resource-cleanup-mode": "never"}));
-        assert_eq!(plan(&footprint(&kept), &[]), Plan::Leave);
+        for (old, related, expected) in [
+            (&old, Some((&moved, false)), Plan::Wait),
+            (&old, Some((&moved, true)), Plan::Drain),
+            (&old, Some((&renamed, false)), Plan::Wait),
+            (&old, Some((&renamed, true)), Plan::Delete),
+            (&old, None, Plan::Delete),
+            (&kept, Some((&moved, true)), Plan::Drain),
+            (&kept, None, Plan::Leave),
+        ] {
+            let related = related.map(|(link, is_bound)| (link.clone(), is_bound));
+            assert_eq!(plan(old, related.as_slice()), expected);
+        }
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use admin_api::links::{EndpointUri, QueueTarget, Target};
-use client_api::request::{self, Event, ExchangeDeclare, Request};
+use client_api::request::{self, Event, ExchangeDeclare, PublishOptions, Request};
 use client_api::session::{ClientSession, Hold};
 use futures_util::future::OptionFuture;
 use model::message::Message;
@@ -136,8 +136,10 @@ async fn publish(
             "its routing key is not UTF-8".to_owned(),
         )));
     }
+    // A queue link fetches a backlog in bursts, which must not push each other out of the queue.
+    let options = || Box::new(PublishOptions { needs_room: true, ..PublishOptions::default() });
     let publish = request::Publish {
-        options: None,
+        options: cx.spec.is_on_demand.then(options),
         channel: CHANNEL,
         confirm: Some(number),
         mandatory: cx.spec.destination.is_mandatory,

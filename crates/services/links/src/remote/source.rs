@@ -52,7 +52,8 @@ pub(crate) async fn serve(
         Origin::Queue(queue) => {
             let declared = ensure_queue(&mut client, queue).await?;
             let needs_check = spec.may_be_auto_delete && !spec.is_stream();
-            (declared, needs_check && !is_permanent(&mut client, queue).await?)
+            // The queue of a queue link has a permanent twin here.
+            (declared, needs_check && !is_permanent(&mut client, queue, link.is_on_demand).await?)
         }
         Origin::Exchange { name, binding_key, .. } => {
             (bind_queue(&mut client, exchange_queue.as_ref(), name, binding_key).await?, false)

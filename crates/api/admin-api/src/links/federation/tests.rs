@@ -50,8 +50,7 @@ fn state_with(upstream: &Value) -> State {
 }
 
 fn link(upstream: &Value) -> FederationLink {
-    let [link] = links(&state_with(upstream), "v", "here").try_into().unwrap();
-    link
+    links(&state_with(upstream), "v", "here").next().unwrap()
 }
 
 #[test]
@@ -94,7 +93,7 @@ fn sets_and_patterns_select_upstreams() {
         let describe =
             |it: &FederationLink| format!("{}/{}", it.upstream.definition.name, it.upstream_name());
         assert_eq!(
-            links(&state, "v", "").iter().map(describe).collect::<Vec<_>>().join(" "),
+            links(&state, "v", "").map(|it| describe(&it)).collect::<Vec<_>>().join(" "),
             expected
         );
     }
@@ -144,9 +143,19 @@ fn footprint_keeps_its_stored_form() {
             "kind": "exchange", "name": "x", "cluster_name": "here",
             "upstream": {"vhost": "v", "name": "east", "value": {"uri": "amqp://far"}, "owner": null},
         },
-        "upstream_cluster": "there",
+        "upstream_cluster": "there", "is_bound": true,
     });
     let footprint: Footprint = serde_json::from_value(stored.clone()).unwrap();
     assert_eq!((json!(footprint), &footprint.link), (stored, &link(&json!({"uri": "amqp://far"}))));
     assert_eq!(&*footprint.link.lock_id(), "federation/1bab86abc6b702297f0d7f87");
+}
+
+#[test]
+fn policy_of_a_policymaker_cannot_use_the_upstream_of_another_user() {
+    let mut state = state_with(&json!({"uri": "amqp:///private"}));
+    let policy =
+        Policy { owner: Some("maker".into()), ..Policy::clone(state.policy("v", "p").unwrap()) };
+    state.apply(Command::PutPolicy(policy)).unwrap();
+    let (_, refusal) = assess(&state, "v", "here", None).next().unwrap();
+    assert!(refusal.unwrap().contains("did not set upstream 'east'"));
 }

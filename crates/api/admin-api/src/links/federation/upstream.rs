@@ -139,6 +139,18 @@ impl Upstream {
             owner.name()
         ))
     }
+
+    pub fn belongs_to(&self, user: &str) -> bool {
+        self.definition.owner.as_ref().is_some_and(|owner| owner.name() == user)
+    }
+
+    /// The policy of `user` could read any queue of the upstream with the credentials of another.
+    pub fn borrowing_refusal(&self, user: &str) -> String {
+        format!(
+            "user '{user}', who sets the policy, did not set upstream '{}'; set the policy as an administrator",
+            self.definition.name
+        )
+    }
 }
 
 /// Validates the value of a set. Returns whether a member overrides a key of its upstream.
