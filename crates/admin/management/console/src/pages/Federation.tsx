@@ -18,7 +18,8 @@ import { Name } from "../ui/text";
 
 type Upstream = Scoped & { value: Table };
 
-const upstreamPath = ({ vhost, name }: Scoped) => path`parameters/federation-upstream/${vhost}/${name}`;
+const upstreamPath = ({ vhost, name }: Scoped) =>
+  path`parameters/federation-upstream/${vhost}/${name}`;
 
 const uris = (upstream?: Upstream) => [upstream?.value["uri"] ?? []].flat().map(String);
 
@@ -71,7 +72,9 @@ export function Federation() {
           numeric("Backlog", (row) => count(row.backlog), "backlog"),
           numeric("Forwarded", (row) => count(row.forwarded), "forwarded"),
           can("policymaker") &&
-            rowActions((row) => <Action label="Restart" kind="quiet" dialog={<Restart link={row} />} />),
+            rowActions((row) => (
+              <Action label="Restart" kind="quiet" dialog={<Restart link={row} />} />
+            )),
         ]}
       />
     </Page>
@@ -108,7 +111,10 @@ function Restart({ link }: { link: FederationLink }) {
 export function Upstreams() {
   const { url, vhostColumn } = useScope("parameters/federation-upstream");
   return (
-    <Page title="Upstreams" actions={<Action label="Add upstream" kind="primary" dialog={<UpstreamForm />} />}>
+    <Page
+      title="Upstreams"
+      actions={<Action label="Add upstream" kind="primary" dialog={<UpstreamForm />} />}
+    >
       <Listing<Upstream>
         url={url}
         label="upstreams"
@@ -129,7 +135,8 @@ export function Upstreams() {
                 scope="queues"
               >
                 <p>
-                  The links of <Name of={row.name} /> will stop. Exchange links delete their backlog.
+                  The links of <Name of={row.name} /> will stop. Exchange links delete their
+                  backlog.
                 </p>
               </ConfirmRemoval>
             </>

@@ -69,7 +69,9 @@ export function Shovels() {
           can("policymaker") &&
             rowActions((row) => (
               <>
-                {row.type === "dynamic" && <Action label="Edit" kind="quiet" dialog={<Edit shovel={row} />} />}
+                {row.type === "dynamic" && (
+                  <Action label="Edit" kind="quiet" dialog={<Edit shovel={row} />} />
+                )}
                 <Action label="Restart" kind="quiet" dialog={<Restart shovel={row} />} />
                 {row.type === "dynamic" && <Delete shovel={row} />}
               </>

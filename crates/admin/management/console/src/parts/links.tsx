@@ -55,7 +55,15 @@ export function useScope(collection: string) {
 
 /** The `state` of a queue, connection, channel or link. */
 export function State({ of = "unknown" }: { of?: string }) {
-  const isBad = ["down", "minority", "crashed", "stopped", "blocked", "terminated", "error"].includes(of);
+  const isBad = [
+    "down",
+    "minority",
+    "crashed",
+    "stopped",
+    "blocked",
+    "terminated",
+    "error",
+  ].includes(of);
   const tone = of === "running" ? "good" : isBad ? "bad" : of === "idle" ? "idle" : "warn";
   return <Status tone={tone}>{of.charAt(0).toUpperCase() + of.slice(1)}</Status>;
 }
