@@ -213,7 +213,7 @@ impl<'a> Follower<'a> {
 
     /// A key that AMQP cannot carry has never been bound.
     fn lacks_bindings(&self) -> bool {
-        self.refused.keys().any(|(key, _)| key.len() <= usize::from(u8::MAX))
+        self.refused.keys().any(|(key, _)| u8::try_from(key.len()).is_ok())
     }
 
     /// Declares the upstream's exchange like the local one, if it is missing.
