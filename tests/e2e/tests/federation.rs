@@ -68,6 +68,13 @@ fn is_running(status: &Value) -> bool {
     status["status"] == "running"
 }
 
+fn has_one_running(node: &Node, metric: &str) -> bool {
+    let page = Api::new(node.metrics).request_with_headers("GET", "/metrics", &[], None).unwrap();
+    let is_match =
+        |line: &str| line.starts_with(metric) && line.contains("running") && line.ends_with(" 1");
+    page.text().lines().any(is_match)
+}
+
 /// Takes messages from `orders` until all of `range` have arrived. Some may be repeated.
 fn take_all(client: &mut Client, range: Range<usize>) {
     let mut missing: BTreeSet<usize> = range.collect();
@@ -176,6 +183,7 @@ fn sites_never_share_an_upstream_queue() {
     follow(&twin.1);
     await_link(&twin.1, |it| it["error"].as_str().is_some_and(|it| it.contains("its own name")));
     send(hub.amqp, 0..10);
+    assert!(has_one_running(&first.0, "rabbitmq_federation_links"));
     take_exactly(&mut first.2, "orders", 0..10);
     take_exactly(&mut second.2, "orders", 0..10);
 }
@@ -280,6 +288,7 @@ fn static_shovel_of_rabbitmq_runs_with_its_declarations() {
         api.get_json("shovels")[0]["state"].clone()
     });
     assert_eq!(api.get_json("shovels")[0]["type"], "static");
+    assert!(has_one_running(&node, "rabbitmq_shovel_static"));
     node.kill();
     send(source.amqp, 0..10);
     node.start();
