@@ -44,7 +44,7 @@ export const UserLink = ({ name }: { name: string }) => (
 export function useScope(collection: string) {
   const vhost = useParam("vhost");
   const isNested = collection === "connections" || collection === "channels";
-  const scoped = isNested ? path`vhosts/${vhost}/${collection}` : path`${collection}/${vhost}`;
+  const scoped = isNested ? path`vhosts/${vhost}/${collection}` : collection + path`/${vhost}`;
   const column: Column<{ vhost: string }> = {
     title: "Virtual host",
     sort: "vhost",
