@@ -186,6 +186,35 @@ fn sites_never_share_an_upstream_queue() {
     assert!(has_one_running(&first.0, "rabbitmq_federation_links"));
     take_exactly(&mut first.2, "orders", 0..10);
     take_exactly(&mut second.2, "orders", 0..10);
+
+    // Nothing tells a site that is away from one that is gone.
+    first.0.kill();
+    send(hub.amqp, 10..20);
+    await_link(&twin.1, |it| it["error"].as_str().is_some_and(|it| it.contains("take-over-queue")));
+    let upstream = json!({"uri": remote_uri(hub.amqp), "take-over-queue": true});
+    assert_success(&twin.1.put(UPSTREAM, &json!({ "value": upstream })));
+    take_all(&mut twin.2, 10..20);
+}
+
+#[test]
+fn backlog_is_forwarded_when_another_policy_takes_precedence() {
+    let [(upstream, upstream_api, _), (_node, api, mut client)] = ["there", "here"].map(site);
+    let port = free_port();
+    let proxy = Proxy::start(port, upstream.amqp);
+    subscribe(&mut client);
+    put_upstream(&api, &format!("amqp://127.0.0.1:{port}/%2F"));
+    follow(&api);
+    await_link(&api, is_running);
+    proxy.reject(true);
+    proxy.reset();
+    await_link(&api, |it| it["error"].is_string());
+    send(upstream.amqp, 0..100);
+    let other =
+        json!({"pattern": "^events$", "priority": 1, "definition": {"alternate-exchange": "rest"}});
+    assert_success(&api.put("policies/%2F/other", &other));
+    proxy.reject(false);
+    take_all(&mut client, 0..100);
+    until_equal("the queue is deleted", &json!([]), || upstream_api.get_json("queues"));
 }
 
 #[test]

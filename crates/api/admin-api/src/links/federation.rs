@@ -79,7 +79,7 @@ impl FederationLink {
         name.as_deref().unwrap_or(&self.name)
     }
 
-    /// The upstream queue from which the link consumes. It has RabbitMQ's name, so that a cluster takes
+    /// The upstream queue from which the link consumes. It has RabbitMQ's name, so that a cluster can take
     /// over the backlog of one with the same name.
     pub fn source_queue(&self) -> String {
         let (Self { name, cluster_name, .. }, vhost) = (self, self.vhost());

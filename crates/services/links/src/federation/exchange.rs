@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::bindings::{Bindings, Key, key_of, upstream_arguments};
-use super::retire::is_derived;
+use super::retire::{are_namesakes, is_derived};
 use crate::context::LinkContext;
 use crate::control::{Control, Operation};
 use crate::endpoint::{EndpointResult, SourceChannels, SourceEvent, Upstream};
@@ -55,16 +55,8 @@ pub(super) async fn run_source(
         }
     }
     let mut control = Control::open(cx, "source", uri).await?;
-    let queue = link.source_queue();
-    if saved.is_none()
-        && control
-            .find(Operation::find_queue(&queue))
-            .await?
-            .is_some_and(|(_, consumers)| consumers > 0)
-    {
-        return Err(format!(
-            "another link consumes from queue '{queue}' of {uri}; stop it, or give each cluster its own name"
-        ));
+    if saved.is_none() {
+        check_queue_is_free(cx, link, &mut control).await?;
     }
     upstream.cluster_name = control.cluster_name();
     record(cx, link, &upstream.cluster_name, saved.is_some_and(|it| it.is_bound)).await?;
@@ -93,6 +85,30 @@ pub(super) async fn run_source(
     }
     follower.control.close().await;
     Ok(())
+}
+
+/// Two clusters of one name would each get a part of the messages. The other may only be away, so its
+/// queue is not free merely because it has no consumer.
+async fn check_queue_is_free(
+    cx: &LinkContext,
+    link: &FederationLink,
+    control: &mut Control<'_>,
+) -> EndpointResult {
+    let queue = link.source_queue();
+    let Some((_, consumers)) = control.find(Operation::find_queue(&queue)).await? else {
+        return Ok(());
+    };
+    let state = cx.gateway.metadata_store.state();
+    let mut footprints = state.locks().filter_map(|lock| Footprint::from_lock(lock));
+    let is_own = link.upstream.takes_over || footprints.any(|it| are_namesakes(&it.link, link));
+    let advice = match (consumers, is_own) {
+        (0, true) => return Ok(()),
+        (0, false) => "if its cluster is gone for good, set take-over-queue in the upstream",
+        _ => "stop the link that consumes from it",
+    };
+    Err(format!(
+        "the upstream queue '{queue}' belongs to another link; give each cluster its own name, or {advice}"
+    ))
 }
 
 /// Makes the default name unique and permanent, because it names the upstream queues. All links then

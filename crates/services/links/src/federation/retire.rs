@@ -1,6 +1,6 @@
 //! Removes what an exchange link has declared on its upstream, once the link is no longer derived.
 //!
-//! A link that was removed gives up its backlog. One that an edit has replaced forwards it first.
+//! The link first forwards its backlog, unless the user has deleted its upstream or its exchange.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,6 +9,7 @@ use admin_api::links::federation::{self, FederationLink, Footprint, SUFFIXES};
 use admin_api::links::{EndpointUri, LinkProgress, LinkState, LinkStatus};
 use client_api::request::QueueDeclare;
 use metadata::command::Command;
+use metadata::federation::UPSTREAM;
 use metadata::objects::Name;
 use metadata::state::State;
 use model::refusal::code;
@@ -26,7 +27,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_mins(1);
 /// How long an upstream may be unreachable before its queue is left to its operator.
 const MAX_OUTAGE: Duration = Duration::from_hours(7 * 24);
 
-const PROBE_DELAY: Duration = Duration::from_secs(1);
+const SETTLE_DELAY: Duration = Duration::from_secs(1);
 const WAITING: &str =
     "its queue keeps its backlog until the exchange's other links have all their bindings";
 
@@ -58,18 +59,18 @@ pub(super) fn is_derived(cx: &LinkContext, link: &FederationLink) -> bool {
 }
 
 /// Whether two links would share a queue if their URIs led to one broker.
-fn are_namesakes(a: &FederationLink, b: &FederationLink) -> bool {
+pub(super) fn are_namesakes(a: &FederationLink, b: &FederationLink) -> bool {
     a.uri().vhost == b.uri().vhost && a.source_queue() == b.source_queue()
 }
 
 /// `related` has the successor and the namesakes of `old`, each with whether it is bound.
-fn plan(old: &FederationLink, related: &[(FederationLink, bool)]) -> Plan {
+fn plan(old: &FederationLink, has_both_ends: bool, related: &[(FederationLink, bool)]) -> Plan {
     let is_replaced = related.iter().any(|(link, _)| link.has_same_purpose(old));
     if !is_replaced && !old.upstream.cleans_up {
         Plan::Leave
     } else if related.iter().any(|(_, is_bound)| !is_bound) {
         Plan::Wait
-    } else if is_replaced {
+    } else if has_both_ends {
         Plan::Drain
     } else {
         Plan::Delete
@@ -144,19 +145,18 @@ async fn try_retire(
         }
     }
     // The consumer may be a cluster of the same name that has taken over, or a connection that is gone.
-    let counts = control.find(Operation::find_queue(&queue)).await?;
-    let (ready, consumers) = counts.unwrap_or_default();
-    if consumers > 0 {
+    if control.find(Operation::find_queue(&queue)).await?.is_some_and(|it| it.1 > 0) {
         control.close().await;
         return Err(format!("queue '{queue}' still has a consumer"));
     }
-    let mut was_bound = false;
-    for exchange in SUFFIXES.map(|suffix| format!("{queue}{suffix}")) {
-        was_bound |= control.find(Operation::find_exchange(&exchange)).await?.is_some();
-        control.perform(Operation::DeleteExchange(exchange)).await?;
+    for suffix in SUFFIXES {
+        control.perform(Operation::DeleteExchange(format!("{queue}{suffix}"))).await?;
     }
     // Messages that were routed just now may not be counted yet.
-    let is_done = !is_draining || (ready == 0 && !was_bound);
+    sleep(SETTLE_DELAY).await;
+    let counts = control.find(Operation::find_queue(&queue)).await?;
+    let (ready, _) = counts.unwrap_or_default();
+    let is_done = !is_draining || ready == 0;
     if is_done {
         tracing::info!(vhost = %link.vhost(), link = %cx.definition, queue, messages = ready, "deleting the upstream queue");
         // A queue whose node is down is not found either, but cannot be deleted on a condition.
@@ -164,7 +164,7 @@ async fn try_retire(
         control.perform(Operation::DeleteQueue { queue, if_empty }).await?;
     }
     control.close().await;
-    if ready > 0 && is_draining {
+    if !is_done {
         drain(cx, link, status).await;
     }
     Ok(is_done)
@@ -182,7 +182,7 @@ async fn is_same_broker(
         .perform(Operation::Queue(QueueDeclare { queue, exclusive: true, ..<_>::default() }))
         .await?;
     // Another node may learn of the queue a little later.
-    sleep(PROBE_DELAY).await;
+    sleep(SETTLE_DELAY).await;
     let mut other = Control::open(cx, "probe", uri).await?;
     let outcome = other.attempt(find).await?;
     other.close().await;
@@ -208,13 +208,15 @@ fn current_plan(cx: &LinkContext, link: &FederationLink, state: &State) -> Resul
         let is_bound = Footprint::load(state, &it).is_some_and(|saved| saved.is_bound);
         (it, is_bound)
     };
-    match plan(link, &related.map(with_progress).collect::<Vec<_>>()) {
+    let has_both_ends = state.exchange(link.vhost(), &link.name).is_some()
+        && state.parameter(UPSTREAM, link.vhost(), &link.upstream.definition.name).is_some();
+    match plan(link, has_both_ends, &related.map(with_progress).collect::<Vec<_>>()) {
         Plan::Drain if let Some(refusal) = link.refusal(state) => Err(refusal),
         plan => Ok(plan),
     }
 }
 
-/// Runs the link until its queue is empty, its upstream fails, or its successor is removed too.
+/// Runs the link until its queue is empty, its upstream fails, or one of its ends is deleted.
 async fn drain(cx: &Arc<LinkContext>, link: &FederationLink, status: &watch::Sender<LinkStatus>) {
     status.send_modify(|status| status.progress = LinkProgress::default());
     let stop = async {
@@ -247,17 +249,19 @@ mod tests {
         Arc::make_mut(&mut renamed.upstream).definition.name = "other".into();
         let kept =
             link("exchange", &json!({"uri": "amqp://old", "resource-cleanup-mode": "never"}));
-        for (old, related, expected) in [
-            (&old, Some((&moved, false)), Plan::Wait),
-            (&old, Some((&moved, true)), Plan::Drain),
-            (&old, Some((&renamed, false)), Plan::Wait),
-            (&old, Some((&renamed, true)), Plan::Delete),
-            (&old, None, Plan::Delete),
-            (&kept, Some((&moved, true)), Plan::Drain),
-            (&kept, None, Plan::Leave),
+        for (old, has_both_ends, related, expected) in [
+            (&old, true, Some((&moved, false)), Plan::Wait),
+            (&old, true, Some((&moved, true)), Plan::Drain),
+            (&old, false, Some((&renamed, false)), Plan::Wait),
+            (&old, false, Some((&renamed, true)), Plan::Delete),
+            (&old, true, None, Plan::Drain),
+            (&old, false, None, Plan::Delete),
+            (&kept, true, Some((&moved, true)), Plan::Drain),
+            (&kept, true, None, Plan::Leave),
+            (&kept, false, None, Plan::Leave),
         ] {
             let related = related.map(|(link, is_bound)| (link.clone(), is_bound));
-            assert_eq!(plan(old, related.as_slice()), expected);
+            assert_eq!(plan(old, has_both_ends, related.as_slice()), expected);
         }
     }
 }

@@ -70,6 +70,8 @@ pub struct Upstream {
     pub trusts_user_id: bool,
     /// Whether a removed exchange link deletes its queue.
     pub cleans_up: bool,
+    /// Whether an exchange link may use a queue that this cluster has no record of.
+    pub takes_over: bool,
     /// The arguments of the queue of an exchange link. They give it no delivery limit.
     pub queue_arguments: FieldTable,
 }
@@ -111,6 +113,7 @@ impl TryFrom<UpstreamDefinition> for Upstream {
             max_hops: fields.take("max-hops", hops)?.unwrap_or(1),
             trusts_user_id: fields.take("trust-user-id", boolean)? == Some(true),
             cleans_up: keeps != Some(true),
+            takes_over: fields.take("take-over-queue", boolean)?.or(keeps) == Some(true),
             queue_arguments: queue_arguments(&mut fields)?,
             definition: definition.clone(),
         };
