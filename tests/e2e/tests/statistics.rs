@@ -3,6 +3,7 @@
 
 mod history;
 mod streams;
+mod sums;
 mod value_coverage;
 
 use e2e::client::Client;

@@ -3,6 +3,7 @@
 pub mod body;
 pub(crate) mod browser;
 pub(crate) mod client;
+pub mod columns;
 pub mod credentials;
 pub mod error;
 pub mod list;

@@ -16,7 +16,7 @@ use std::time::Duration;
 use admin_api::body::statistics::SamplePair;
 use admin_api::cluster_stats::{self, NodeInfo, NodeNames};
 use admin_api::view::queue::QueueDepth;
-use admin_api::view::report::{NodeReport, QueueReport};
+use admin_api::view::report::{NodeReport, QueueReport, QueueSum};
 use model::counters::{ByteCounters, ChurnCounters, ExchangeCounters, MessageCounters};
 use model::id::{ConnectionId, QueueId};
 use parking_lot::{Mutex, MutexGuard};
@@ -53,6 +53,8 @@ pub struct Sample {
     /// The sum over `queues`.
     pub depth: QueueDepth,
     pub queues: BTreeMap<QueueId, (MessageCounters, QueueDepth)>,
+    /// The sums of `queues` by virtual host.
+    pub vhosts: BTreeMap<String, QueueSum>,
     /// Exchanges by virtual host and name.
     pub exchanges: BTreeMap<(String, String), ExchangeCounters>,
     pub connections: BTreeMap<ConnectionId, ByteCounters>,

@@ -20,7 +20,7 @@ use crate::http::client::ClientCertificate;
 use crate::http::credentials::Credentials;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::uri::Query;
-use crate::metrics::aggregated::{self, QueueSums};
+use crate::metrics::aggregated;
 use crate::metrics::detailed::{self, Selection};
 use crate::metrics::family::{MetricFamilies, to_f64};
 use crate::metrics::{
@@ -127,7 +127,7 @@ async fn write_common(node: &dyn AdminApi, families: &mut MetricFamilies, with_s
     let state = node.state();
     let now_ms = now_ms();
     // Report only local objects, because dashboards sum over all nodes.
-    let report = node.collect_reports(StatsQuery::TOTALS.local_only()).await.into_iter().next();
+    let report = node.collect_reports(StatsQuery::SUMS.local_only()).await.into_iter().next();
     let report = report.unwrap_or_else(|| NodeReport::empty(NodeId(0)));
     aggregated::write_object_counts(families, &state, &report);
     aggregated::write_node(families, &stats, now_ms);
@@ -145,17 +145,15 @@ async fn write_common(node: &dyn AdminApi, families: &mut MetricFamilies, with_s
             .map(|link| (vec![("peer", link.name.as_str())], to_f64(link.unwritten_bytes))),
     );
     let counters = node.counters();
-    let consumers = report.channels.iter().map(|channel| u64::from(channel.consumers)).sum();
-    aggregated::write_globals(families, &counters, consumers);
+    let client_gauges = report.client_gauges();
+    aggregated::write_globals(families, &counters, client_gauges.consumers);
     aggregated::write_churn(families, &counters);
     aggregated::write_auth(families, &counters);
     if with_sums {
-        let mut sums = QueueSums::default();
-        report.queues.iter().for_each(|queue| sums.add(&queue.stats));
-        aggregated::write_queues(families, &sums, &counters.queues, now_ms);
+        aggregated::write_queues(families, &report.queue_gauges, &counters.queues, now_ms);
         exchanges::write_delayed(families, &state, &report.queues, &Selection::default());
         exchanges::write_routed_sum(families, counters.routed_copies);
-        clients::write_sums(families, &report.connections, &report.channels, &counters.messages());
+        clients::write_sums(families, &client_gauges, &counters.messages());
     }
     let members = node.raft_members();
     raft::write_node(families, &members, node.hibernations());
@@ -164,8 +162,7 @@ async fn write_common(node: &dyn AdminApi, families: &mut MetricFamilies, with_s
     journals::write(families, &state, &node.journal_copies());
     if with_sums {
         raft::write_sums(families, &members);
-        let latencies = report.queues.iter().filter_map(|queue| queue.stats.commit_latency);
-        let series = latencies.reduce(f64::max).map(|max| (Vec::new(), max));
+        let series = report.queue_gauges.commit_latency.map(|max| (Vec::new(), max.as_secs_f64()));
         raft::write_commit_latency(families, series);
     }
 }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::AdminApi;
+use admin_api::cluster_stats::sum_queues;
 use admin_api::stats_query::StatsQuery;
 use axum::Router;
 use axum::body::{Body, HttpBody as _};
@@ -415,5 +416,8 @@ pub async fn take_sample(node: &dyn AdminApi) -> Sample {
             .retain(|it| !state.queue_by_id(it.id).is_some_and(|it| it.is_set_aside_store()));
     }
     let readings = crate::api::history::read(&state, &reports);
-    Sample { readings, ..Sample::from_reports(at_ms, reports, &node.node_names()) }
+    let sample = Sample::from_reports(at_ms, reports, &node.node_names());
+    let queues = sample.queues.iter().map(|(id, (counters, depth))| (*id, counters, *depth));
+    let vhosts = sum_queues(&state, queues).into_iter().map(|it| (it.vhost.clone(), it)).collect();
+    Sample { readings, vhosts, ..sample }
 }

@@ -11,6 +11,7 @@ use metadata::objects::queue::{Queue, QueueKind};
 use metadata::state::State;
 use model::address::short_node_name;
 use model::counters::{ByteCounters, ChurnCounters, ExchangeCounters, MessageCounters};
+use model::gauges::ClientGauges;
 use model::id::{ConnectionId, NodeId, QueueId};
 use smallvec::SmallVec;
 
@@ -18,7 +19,7 @@ use crate::stats_query::StatsQuery;
 use crate::view::connection::{ChannelInfo, ConnectionInfo};
 use crate::view::consumer::{ConsumerActivity, ConsumerInfo};
 use crate::view::node::NodeStats;
-use crate::view::queue::{QueueState, QueueStats};
+use crate::view::queue::{QueueDepth, QueueState, QueueStats};
 use crate::view::report::{
     ClientReport, ConsumerReport, NodeReport, QueueReport, QueueSum, ReplicaReport,
 };
@@ -30,7 +31,9 @@ pub struct ClusterStats {
     pub queues: QueueInfoMap,
     pub connections: Vec<ConnectionInfo>,
     pub channels: Vec<ChannelInfo>,
-    /// The name and peer address of each connection.
+    /// The sum over all connections that the query selects, including those that are not listed.
+    pub client_gauges: ClientGauges,
+    /// The name and peer address of each connection that a queue may refer to.
     pub clients: BTreeMap<ConnectionId, ClientReport>,
     /// The nodes that responded, by name.
     pub nodes: BTreeMap<String, NodeInfo>,
@@ -58,6 +61,10 @@ impl QueueInfoMap {
     pub fn get(&self, queue: &QueueId) -> Option<&QueueInfo> {
         let index = self.0.binary_search_by_key(queue, |(id, _)| *id).ok()?;
         Some(&self.0[index].1)
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &(QueueId, QueueInfo)> {
+        self.0.iter()
     }
 
     pub fn values(&self) -> impl ExactSizeIterator<Item = &QueueInfo> + Clone {
@@ -215,7 +222,8 @@ pub fn merge(
             connection_nodes.insert(client.id, names.name_of(report.id));
             cluster_stats.clients.insert(client.id, client.clone());
         }
-        for connection in &report.connections {
+        cluster_stats.client_gauges += report.client_gauges();
+        for connection in report.connections.iter().filter(|_| query.queues) {
             connection_nodes.insert(connection.id, names.name_of(report.id));
             let client = ClientReport {
                 id: connection.id,
@@ -277,21 +285,21 @@ pub fn sum_exchange_counters(
 }
 
 /// Sums queue statistics by virtual host, skipping queues that are not listed in `state`.
-pub fn sum_queues(
+pub fn sum_queues<'a>(
     state: &State,
-    queues: impl IntoIterator<Item = (QueueId, QueueStats)>,
+    queues: impl IntoIterator<Item = (QueueId, &'a MessageCounters, QueueDepth)>,
 ) -> Vec<QueueSum> {
     let mut sums: BTreeMap<&str, QueueSum> = BTreeMap::new();
-    for (id, stats) in queues {
+    for (id, counters, depth) in queues {
         let Some(queue) = state.queue_by_id(id).filter(|it| !it.is_set_aside_store()) else {
             continue;
         };
         let sum = sums.entry(&*queue.vhost).or_default();
         sum.queues += 1;
-        sum.messages += stats.messages();
-        sum.ready += stats.ready;
-        sum.unsettled += stats.unsettled;
-        sum.counters.add(&stats.counters);
+        sum.messages += depth.total;
+        sum.ready += depth.ready;
+        sum.unsettled += depth.unsettled;
+        sum.counters.add(counters);
     }
     sums.into_iter().map(|(vhost, sum)| QueueSum { vhost: vhost.to_owned(), ..sum }).collect()
 }

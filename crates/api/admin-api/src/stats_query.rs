@@ -21,11 +21,20 @@ pub struct StatsQuery {
     /// Only these queues.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub only_queues: Option<Vec<u64>>,
-    /// [`NodeReport::queue_sums`](crate::view::report::NodeReport::queue_sums).
+    /// [`NodeReport::queue_sums`](crate::view::report::NodeReport::queue_sums), in place of `queues`.
     #[serde(default)]
     pub queue_sums: bool,
     /// Connections, and the traffic of each virtual host.
     pub connections: bool,
+    /// Only the connections with these names. Like the next two fields, it only saves work: a node
+    /// may report more.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub only_connections: Option<Vec<String>>,
+    /// Only the connections of users with this name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub only_user: Option<String>,
+    #[serde(default, skip_serializing_if = "ClientDetail::is_full")]
+    pub client_detail: ClientDetail,
     /// The channels of those connections.
     pub channels: bool,
     /// Node statistics.
@@ -40,6 +49,24 @@ pub struct StatsQuery {
     pub for_non_administrator: bool,
 }
 
+/// How much a query needs to know about each connection. Asking for its status wakes it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum ClientDetail {
+    #[default]
+    Full,
+    /// Only what identifies it and its user.
+    Names,
+    /// Only [`NodeReport::client_gauges`](crate::view::report::NodeReport::client_gauges).
+    Sums,
+}
+
+impl ClientDetail {
+    #[expect(clippy::trivially_copy_pass_by_ref, reason = "called by serde")]
+    fn is_full(&self) -> bool {
+        *self == Self::Full
+    }
+}
+
 impl StatsQuery {
     /// Everything except `consumers`, `exchanges`, `queue_sums` and `head_timestamps`.
     pub const ALL: Self = Self {
@@ -51,13 +78,16 @@ impl StatsQuery {
         only_queues: None,
         queue_sums: false,
         connections: true,
+        only_connections: None,
+        only_user: None,
+        client_detail: ClientDetail::Full,
         channels: true,
         nodes: true,
         exchanges: false,
         head_timestamps: false,
         for_non_administrator: false,
     };
-    /// All counters, for the sampler and for metrics.
+    /// All counters, for the sampler.
     pub const TOTALS: Self = Self { members: false, exchanges: true, ..Self::ALL };
     pub const EXCHANGES: Self =
         Self { queues: false, connections: false, nodes: false, ..Self::TOTALS };
@@ -67,6 +97,15 @@ impl StatsQuery {
     pub const CHANNELS: Self = Self { queues: false, nodes: false, ..Self::ALL };
     pub const CONNECTIONS: Self = Self { channels: false, ..Self::CHANNELS };
     pub const NODES: Self = Self { queues: false, connections: false, ..Self::ALL };
+
+    /// Sums over queues and connections.
+    pub const SUMS: Self =
+        Self { queue_sums: true, client_detail: ClientDetail::Sums, ..Self::CHANNELS };
+
+    /// One connection and its channels.
+    pub fn connection(name: &str) -> Self {
+        Self { only_connections: Some(vec![name.to_owned()]), ..Self::CHANNELS }
+    }
 
     /// One queue and its consumers.
     pub fn queue(queue: QueueId) -> Self {

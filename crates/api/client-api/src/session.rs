@@ -10,6 +10,7 @@ use crate::request::{
     ChannelId, CreditRequest, Delivery, Error, MethodFailure, Publish, Reply, Request,
     WrittenDeliveries,
 };
+use crate::status::ConnectionStatus;
 
 /// The result of an asynchronous method of [`ClientSession`].
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -107,6 +108,15 @@ pub trait ClientSession: Send {
 
     /// Records the bytes received and sent since the connection was accepted in the statistics.
     fn on_transferred(&mut self, _received: u64, _sent: u64) {}
+
+    /// Frees what is only needed during a batch. [`Self::wake`] must precede the next batch, and the end.
+    fn rest(&mut self) {}
+
+    /// See [`Self::rest`].
+    fn wake(&mut self) {}
+
+    /// Reports after each batch the status that holds until the next one, if it is known.
+    fn set_idle(&mut self, _: Option<&ConnectionStatus>) {}
 
     /// The number of messages published on an open channel that were dropped as unroutable.
     fn dropped_unroutable(&self, _: ChannelId) -> u64 {

@@ -1,6 +1,7 @@
 //! Snapshots of a connection and its channels, for the management API.
 
 use amq_protocol_types::FieldTable;
+use model::gauges::ClientGauges;
 use model::id::{ConsumerId, QueueId};
 
 use crate::request::ChannelId;
@@ -17,6 +18,29 @@ pub struct ConnectionStatus {
     pub bytes_pending: u64,
     /// Whether reading is paused by broker backpressure, unread replies or the memory budget.
     pub is_throttled: bool,
+}
+
+impl ConnectionStatus {
+    pub fn gauges(&self) -> ClientGauges {
+        let channels = &self.session.channels;
+        let sum = |value: fn(&ChannelStatus) -> u64| channels.iter().map(value).sum();
+        ClientGauges {
+            connections: 1,
+            channels: channels.len() as u64,
+            consumers: sum(|it| it.consumers.len() as u64),
+            received_bytes: self.bytes_in,
+            sent_bytes: self.bytes_out,
+            received_frames: self.session.frames_in,
+            sent_frames: self.session.frames_out,
+            pending_bytes: self.bytes_pending,
+            unacknowledged: sum(|it| it.unsettled as u64),
+            unconfirmed: sum(|it| it.unconfirmed),
+            uncommitted: sum(|it| it.uncommitted as u64),
+            acks_uncommitted: sum(|it| it.uncommitted_settlements as u64),
+            prefetch: sum(|it| it.prefetch.into()),
+            global_prefetch: sum(|it| it.global_prefetch.into()),
+        }
+    }
 }
 
 /// The [`SessionStatus::protocol`] of AMQP 0.9.1.

@@ -46,7 +46,10 @@ pub trait MessageExt {
     #[must_use]
     fn edit_headers(&self, edit: impl FnOnce(&mut Vec<u8>)) -> Message {
         let properties = self.properties();
-        let mut headers = properties.headers.unwrap_or_default().to_vec();
+        let old = properties.headers.unwrap_or_default();
+        // Most edits add one short entry.
+        let mut headers = Vec::with_capacity(old.len() + 64);
+        headers.extend_from_slice(old);
         edit(&mut headers);
         self.with_properties(&Properties { headers: Some(&headers), ..properties })
     }

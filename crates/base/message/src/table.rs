@@ -216,7 +216,8 @@ pub fn visible(headers: &[u8]) -> Vec<u8> {
     without(headers, |key| key == b"BCC" || key.starts_with(crate::amqp10::SAVED_PREFIX.as_bytes()))
 }
 
-fn without(table: &[u8], is_omitted: impl Fn(&[u8]) -> bool) -> Vec<u8> {
+/// Copies the entries verbatim, except those whose names are omitted.
+pub fn without(table: &[u8], is_omitted: impl Fn(&[u8]) -> bool) -> Vec<u8> {
     let mut kept = Vec::with_capacity(table.len());
     let mut reader = Reader::new(table);
     let mut start = 0;
@@ -236,7 +237,9 @@ fn without(table: &[u8], is_omitted: impl Fn(&[u8]) -> bool) -> Vec<u8> {
 
 /// Removes the entries called `name`. The others keep their bytes and order.
 pub fn remove(table: &mut Vec<u8>, name: &str) {
-    *table = without_key(table, name);
+    if get(table, name).is_some() {
+        *table = without_key(table, name);
+    }
 }
 
 /// Appends a value with its type tag, and with the length prefix if its type has one.
@@ -259,6 +262,11 @@ pub fn put_value(out: &mut Vec<u8>, Value { tag, bytes }: Value<'_>) {
 pub fn set(table: &mut Vec<u8>, name: &str, value: Value<'_>) {
     remove(table, name);
     append(table, name, value);
+}
+
+/// Like [`set`], for a signed 64-bit integer.
+pub fn set_integer(table: &mut Vec<u8>, name: &str, value: i64) {
+    set(table, name, Value { tag: b'l', bytes: &value.to_be_bytes() });
 }
 
 /// Like [`set`], for a name that the table does not have.

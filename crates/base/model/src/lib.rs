@@ -11,6 +11,7 @@ pub mod counters;
 pub mod cursor;
 pub mod discards;
 pub mod flow;
+pub mod gauges;
 pub mod groups;
 pub mod hash;
 pub mod history;

@@ -10,11 +10,13 @@
 //! ```
 
 mod map;
+mod split;
 
 use std::array::from_fn;
 use std::ops::Range;
 
 pub use self::map::{PackedMap, Row};
+pub use self::split::SplitMap;
 use crate::varint;
 
 /// Appends rows of `N` columns to a buffer.

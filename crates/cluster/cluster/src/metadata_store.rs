@@ -55,6 +55,8 @@ use crate::stored_metadata::{AppliedMetadata, StoreWriter, VERSION};
 
 /// Beyond this many unsaved records, the key-value store is rewritten instead of updated.
 const MAX_UNSAVED_RECORDS: usize = 100_000;
+/// The changes of this period share one write to the key-value store.
+const SAVE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Applies metadata commands, notifies the observer and publishes the resulting state.
 pub struct MetadataStore {
@@ -276,8 +278,11 @@ impl MetadataStore {
         Ok(outcome)
     }
 
-    /// Waits until the journal has synced `lsn` or has shut down.
+    /// Makes the journal sync `lsn`, and waits until it has done so or has shut down.
     pub async fn wait_durable(&self, lsn: Lsn) {
+        if *self.durable.borrow() < lsn {
+            (self.last_submitted)(true);
+        }
         drop(self.durable.clone().wait_for(|durable| *durable >= lsn).await);
     }
 
@@ -626,6 +631,7 @@ impl MetadataStore {
                     "failed to write the metadata store; it will be rewritten at the next snapshot"
                 );
             }
+            tokio::time::sleep(SAVE_INTERVAL).await;
         }
     }
 

@@ -279,7 +279,10 @@ impl GroupLog {
             ops = std::mem::take(&mut state.bootstrap_ops).into_iter().chain(ops).collect();
         }
         let has_log_put = ops.iter().any(|op| matches!(op, Op::Put { class: PutClass::Log, .. }));
-        let lsn = self.storage.log.submit(ops);
+        // Few of those who commit early wait for the sync, and they request it.
+        let journal = &self.storage.log;
+        let lsn =
+            if state.commits_early { journal.submit_deferred(ops) } else { journal.submit(ops) };
         if has_log_put {
             state.log_put_lsn = lsn;
         }

@@ -4,7 +4,9 @@
 //! they are subject to the same checks as AMQP clients.
 
 mod browse;
+mod clients;
 mod delayed;
+mod get;
 mod groups;
 mod journals;
 mod links;
@@ -33,16 +35,14 @@ use admin_api::request::{
     AdminRequest, Answer, Drain, Forget, Nodes, NodesExt as _, Payload as _, SyncMetadata,
 };
 use admin_api::stats_query::StatsQuery;
-use admin_api::view::message::{
-    FetchedMessage, GetMode, GetRequest, PeekedMessage, PublishRequest,
-};
+use admin_api::view::message::{FetchedMessage, GetRequest, PeekedMessage, PublishRequest};
 use admin_api::view::node::{ListenerCertificates, NodeStats, RemoteNodeStatus};
 use admin_api::view::raft::{MemberReport, RaftMember};
 use admin_api::view::reconciliation::{PlanReport, ReconciliationReport};
 use admin_api::view::report::NodeReport;
 use auth::{Principal, Secret};
 use bytes::Bytes;
-use client_api::request::{Outcome, PublishOutcome, Reply, Request, Unsettled};
+use client_api::request::{PublishOutcome, Reply, Request};
 use client_api::session::ClientSession;
 use cluster::proposer::no_majority;
 use futures_util::future::BoxFuture;
@@ -70,10 +70,6 @@ use crate::admin::rpc::ReportFetcher;
 use crate::audit;
 use crate::node::Node;
 
-/// Bytes of messages that an HTTP get returns without a reservation.
-const GET_UNRESERVED_BYTES: u64 = 64 << 10;
-/// How long an HTTP get waits for memory for its first message.
-const GET_MEMORY_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long forgetting a drained node waits for another node to become the metadata leader.
 const LEADER_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -328,56 +324,7 @@ impl admin_api::AdminApi for AdminBackend {
         memory: &'a mut runtime::memory::Reservation,
     ) -> Answer<'a, Vec<FetchedMessage>> {
         Box::pin(async move {
-            let gateway = self.gateway(&request.user, &request.vhost).await?;
-            let mut guard =
-                SettleGuard { gateway, unsettled: Vec::new(), outcome: Outcome::Return };
-            let no_ack = request.mode == GetMode::Ack;
-            let mut messages = Vec::new();
-            let mut bytes = 0;
-            while messages.len() < request.count as usize && bytes < request.max_bytes {
-                let max_bytes =
-                    (GET_UNRESERVED_BYTES + memory.bytes()).saturating_sub(bytes as u64);
-                let get =
-                    Request::Get { channel: 0, queue: request.queue.clone(), no_ack, max_bytes };
-                match guard.gateway.call(get).await {
-                    Reply::Get(Some(fetched)) => {
-                        let delivery = fetched.delivery;
-                        if !no_ack {
-                            let (queue, seq) = (delivery.queue, delivery.seq);
-                            guard.unsettled.push(Unsettled { queue, seq, consumer: None });
-                        }
-                        bytes += delivery.message.encoded_len() + size_of::<FetchedMessage>();
-                        messages.push(FetchedMessage {
-                            message: delivery.message,
-                            redelivered: delivery.redelivered,
-                            message_count: u64::from(fetched.remaining),
-                        });
-                    }
-                    Reply::TooLarge(size) => {
-                        let wait =
-                            if messages.is_empty() { GET_MEMORY_TIMEOUT } else { Duration::ZERO };
-                        let reserve = memory.pool().reserve(size.max(GET_UNRESERVED_BYTES));
-                        match tokio::time::timeout(wait, reserve).await {
-                            Ok(reservation) => memory.merge(reservation),
-                            Err(_) if messages.is_empty() => {
-                                let text =
-                                    "the node's memory for HTTP bodies is exhausted; try again";
-                                return Err(Refusal::unavailable(text));
-                            }
-                            Err(_) => break,
-                        }
-                    }
-                    // Messages that were already acknowledged would be lost with an error.
-                    Reply::Refused(error) if messages.is_empty() || !no_ack => return Err(error),
-                    _ => break,
-                }
-            }
-            guard.outcome = match request.mode {
-                GetMode::Ack | GetMode::NackRequeue => Outcome::Return,
-                GetMode::RejectRequeue => Outcome::Retry,
-                GetMode::Reject => Outcome::Discard,
-            };
-            Ok(messages)
+            get::fetch(self.gateway(&request.user, &request.vhost).await?, &request, memory).await
         })
     }
 
@@ -626,23 +573,5 @@ impl admin_api::AdminApi for AdminBackend {
 
     fn other_nodes(&self) -> Vec<RemoteNodeStatus> {
         views::other_nodes(&self.node)
-    }
-}
-
-/// Settles the messages of an HTTP get on drop, so that they are also settled if the request is
-/// cancelled.
-struct SettleGuard {
-    gateway: Gateway,
-    unsettled: Vec<Unsettled>,
-    outcome: Outcome,
-}
-
-impl Drop for SettleGuard {
-    fn drop(&mut self) {
-        if !self.unsettled.is_empty() {
-            let unsettled = std::mem::take(&mut self.unsettled);
-            self.gateway.cast(Request::Settle { channel: 0, unsettled, outcome: self.outcome });
-            self.gateway.end_of_batch();
-        }
     }
 }

@@ -18,13 +18,12 @@ use metadata::objects::queue::Queue;
 use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::address::qualified_node_name;
-use model::id::QueueId;
 use mover::Mover;
 use queue_shard::command::{Batch, Command};
 use queue_shard::router::Router;
 use queue_shard::shards::Shards;
 use queue_shard::totals::Totals;
-use queue_shard::view::{QueueView, ShardView};
+use queue_shard::view::{Scope, ShardView};
 use reconciler::Reconciler;
 use reconciler::members::MembershipService;
 use tokio::sync::{Notify, oneshot, watch};
@@ -135,23 +134,19 @@ impl Node {
 
     /// Returns statistics (views) of the queues that this node hosts or leads, and of its
     /// leaderless replicas, sorted by ID. Shards that are stopping are skipped.
-    pub(crate) async fn local_queue_views(&self, only: Option<Arc<[QueueId]>>) -> Vec<QueueView> {
-        self.local_view(only).await.queues
-    }
-
-    /// Like [`Self::local_queue_views`], with the deleted queues that still have messages.
-    pub(crate) async fn local_view(&self, only: Option<Arc<[QueueId]>>) -> ShardView {
+    pub(crate) async fn local_view(&self, scope: Scope) -> ShardView {
         let mut receivers = Vec::with_capacity(self.shards.len());
         let inboxes = (0..self.shards.len()).map(|index| Arc::clone(self.shards.inbox(index)));
         for inbox in inboxes.chain(self.subsystems.pairs.inboxes()) {
             let (reply_tx, reply_rx) = oneshot::channel();
-            inbox.post(Batch::single(Command::ViewAll { only: only.clone(), reply_tx }));
+            inbox.post(Batch::single(Command::ViewAll { scope: scope.clone(), reply_tx }));
             receivers.push(reply_rx);
         }
-        let (mut views, mut deleted) = (Vec::new(), Vec::new());
+        let ShardView { queues: mut views, mut sums, mut deleted } = ShardView::default();
         for reply_rx in receivers {
             if let Ok(mut shard) = reply_rx.await {
                 deleted.append(&mut shard.deleted);
+                sums.append(&mut shard.sums);
                 if views.is_empty() {
                     views = shard.queues;
                 } else {
@@ -169,7 +164,7 @@ impl Node {
             }
             is_same
         });
-        ShardView { queues: views, deleted }
+        ShardView { queues: views, sums, deleted }
     }
 }
 

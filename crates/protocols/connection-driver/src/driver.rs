@@ -38,7 +38,9 @@ use crate::read_ahead::ReadAhead;
 use crate::session::Session;
 use crate::websocket::{self, Closure, WebSocket};
 
-/// The initial read size, which keeps idle connections small.
+/// The read size after a pause, which keeps idle connections small.
+const IDLE_READ_BYTES: usize = 512;
+/// The initial read size.
 const MIN_READ_BYTES: usize = 4 * 1024;
 /// The read size under load.
 const MAX_READ_BYTES: usize = 128 * 1024;
@@ -151,7 +153,7 @@ where
         status_requests: Vec::new(),
         started_at: Instant::now(),
         trim_at: 0,
-        transferred_at_trim: 0,
+        is_resting: false,
         was_open: false,
         permit,
     });
@@ -189,7 +191,8 @@ struct Driver<S> {
     status_requests: Vec<oneshot::Sender<ConnectionStatus>>,
     started_at: Instant,
     trim_at: u64,
-    transferred_at_trim: u64,
+    /// The last batch has trimmed the buffers, and let the broker [rest](ClientSession::rest).
+    is_resting: bool,
     /// Present until the client has logged in.
     permit: Option<Permit>,
     was_open: bool,
@@ -214,7 +217,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         let mut timer_at = 0;
         self.decode_websocket();
         loop {
+            self.wake_broker();
             self.process_batch_in_turn().await;
+            let is_idle = self.report_status();
             if self.session.has_unsaved_state()
                 && let Err(error) = Box::pin(self.save_state()).await
             {
@@ -234,9 +239,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
                 }
                 return self.final_flush().await;
             }
+            let now = self.session.core().timers.now();
+            if now >= self.trim_at {
+                self.trim_at = now + TRIM_INTERVAL_MS;
+                self.trim();
+            } else if is_idle {
+                // Waking up for that later would make the connection count as active again.
+                self.trim();
+            }
             let deadline = self.memory.on_tick(&mut *self.session, &self.mailbox);
             let deadline = deadline.min(self.session.deadline()).min(self.trim_deadline());
-            let now = self.session.core().timers.now();
             let deadline = deadline.min((now + 1).next_multiple_of(MAX_SLEEP_MS));
             if deadline != timer_at {
                 timer_at = deadline;
@@ -280,8 +292,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         let reading = !is_throttled && !self.backpressured;
         self.session.on_tick(now, self.read_total, reading);
         if now >= self.trim_at {
-            self.trim_at = now + TRIM_INTERVAL_MS;
-            self.trim();
             self.session.core_mut().timers.set_wall_time(clock::to_wall_time(clock::now().0));
         }
         for request in self.memory.new_grants.drain(..) {
@@ -345,10 +355,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         }
         self.report_wait();
         self.session.core_mut().is_throttled = self.is_throttled();
-        for reply_tx in std::mem::take(&mut self.status_requests) {
+    }
+
+    /// Returns whether a status was requested, and remains true until the next batch.
+    fn report_status(&mut self) -> bool {
+        let status = (!self.status_requests.is_empty()).then(|| self.status());
+        // Writing changes the status without another batch.
+        let is_idle = status.is_some() && self.was_open && !self.session.has_output();
+        self.broker.set_idle(status.as_ref().filter(|_| is_idle));
+        let requests = std::mem::take(&mut self.status_requests);
+        let copies = std::iter::repeat_n(status, requests.len()).flatten();
+        for (status, reply_tx) in copies.zip(requests) {
             // The requester may have dropped its receiver.
-            drop(reply_tx.send(self.status()));
+            drop(reply_tx.send(status));
         }
+        is_idle
     }
 
     /// Writes nothing meanwhile, not even heartbeats, which would have to overtake the output.
@@ -519,19 +540,24 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
+    fn wake_broker(&mut self) {
+        if std::mem::take(&mut self.is_resting) {
+            self.broker.wake();
+        }
+    }
+
     /// When to wake up only to trim. A connection that falls silent would otherwise keep the buffers
     /// of its last burst. One that only exchanges heartbeats is never woken for it.
     fn trim_deadline(&self) -> u64 {
-        let transferred = self.read_total + self.socket.written_total - self.transferred_at_trim;
-        let has_grown = self.read_size > MIN_READ_BYTES || transferred > MIN_READ_BYTES as u64;
-        if has_grown { self.trim_at } else { u64::MAX }
+        if self.is_resting && self.read_size == IDLE_READ_BYTES { u64::MAX } else { self.trim_at }
     }
 
     fn trim(&mut self) {
-        self.transferred_at_trim = self.read_total + self.socket.written_total;
+        self.is_resting = true;
+        self.broker.rest();
         // Waiting for input allocates a buffer of this size again.
-        if self.read_at.elapsed() >= Duration::from_millis(TRIM_INTERVAL_MS) {
-            self.read_size = MIN_READ_BYTES;
+        if self.read_at.elapsed() >= Duration::from_millis(TRIM_INTERVAL_MS / 2) {
+            self.read_size = IDLE_READ_BYTES;
         }
         self.session.core_mut().outbox.trim();
         let raw = self.websocket.as_mut().map(|websocket| &mut websocket.raw);
@@ -743,7 +769,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         // Before the login, small reads keep a flood of empty frames from delaying other clients.
         if read == spare_capacity && self.permit.is_none() {
             self.read_size = (self.read_size * 2).min(MAX_READ_BYTES);
-        } else if read < self.read_size / 8 {
+        } else if read < self.read_size / 8 && self.read_size > MIN_READ_BYTES {
             self.read_size = (self.read_size / 2).max(MIN_READ_BYTES);
         }
         Poll::Ready(Ok(read))
@@ -775,6 +801,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
 
     /// Closes all channels, notifies the broker and closes the socket.
     async fn shut_down(mut self: Box<Self>, reason: Option<String>) -> CloseSummary {
+        self.wake_broker();
         let is_clean_close = self.session.wants_close() || self.closure.is_some();
         let deadline = Instant::now() + FINAL_CONFIRM_TIMEOUT;
         while self.session.awaits_confirms() {

@@ -400,7 +400,10 @@ async fn shard_serves_only_statistics_until_the_clock_is_set() {
     runtime::task::spawn(Shard::new(cx, queues).run());
     let last_used_at = async || {
         let (reply_tx, reply_rx) = oneshot::channel();
-        inbox.post(Batch::single(Command::ViewAll { only: None, reply_tx }));
+        inbox.post(Batch::single(Command::ViewAll {
+            scope: queue_shard::view::Scope::All,
+            reply_tx,
+        }));
         reply_rx.await.unwrap().queues[0].last_used_at
     };
     let (reply_to, mut count) = ReplyTo::channel();

@@ -181,24 +181,33 @@ impl BodyIndex {
         (container.live > 0 || container.in_log).then_some(container)
     }
 
-    /// Releases the messages `first..=last`. Each message must be released only once.
-    pub(crate) fn release(&mut self, first: Seq, last: Seq) {
-        while let Some([seq, position]) = self.singles.floor([last.0]).filter(|it| it[0] >= first.0)
-        {
-            self.singles.remove([seq]);
-            self.free.push(Seq(position));
+    /// Releases the messages of ascending, inclusive ranges. Each message must be released only once.
+    pub(crate) fn release(&mut self, ranges: &[(Seq, Seq)]) {
+        // Storing a container encodes its block again, so it collects all its ranges first.
+        let mut open: Option<Container> = None;
+        for &(Seq(first), Seq(last)) in ranges.iter().rev() {
+            while let Some([seq, position]) = self.singles.floor([last]).filter(|it| it[0] >= first)
+            {
+                self.singles.remove([seq]);
+                self.free.push(Seq(position));
+            }
+            let mut next = Some(last);
+            while let Some(at) = next {
+                if let Some(done) = open.take_if(|it| it.span.first.0 > at) {
+                    self.store(done);
+                }
+                let found = open.or_else(|| self.by_first.floor([at]));
+                let Some(mut container) = found.filter(|it| it.span.end() > first) else { break };
+                let (start, end) = (container.span.first.0, container.span.end() - 1);
+                let overlap = last.min(end) + 1 - first.max(start);
+                let released = u32::try_from(overlap).unwrap_or(u32::MAX).min(container.live);
+                container.live -= released;
+                self.live_messages -= u64::from(released);
+                (open, next) = (Some(container), (start > first).then(|| start - 1));
+            }
         }
-        let mut next = Some(last.0);
-        while let Some(mut container) = next.and_then(|next| self.by_first.floor([next]))
-            && container.span.end() > first.0
-        {
-            let (start, end) = (container.span.first.0, container.span.end() - 1);
-            let overlap = last.0.min(end) + 1 - first.0.max(start);
-            let released = u32::try_from(overlap).unwrap_or(u32::MAX).min(container.live);
-            container.live -= released;
-            self.live_messages -= u64::from(released);
-            self.store(container);
-            next = (start > first.0).then(|| start - 1);
+        if let Some(done) = open {
+            self.store(done);
         }
     }
 

@@ -277,7 +277,7 @@ impl Replica {
         let Some(leader) = self.leader.take() else { return };
         self.fetch = fetch::FetchState::default();
         for seq in leader.deliveries.abandon() {
-            self.release(seq, seq);
+            self.release(vec![(seq, seq)]);
         }
     }
 

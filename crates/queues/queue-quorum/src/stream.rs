@@ -93,7 +93,7 @@ impl StreamQueue {
                     .map(|log| log.count_from(offset) - log.count_from(next));
                 cx.discard(&self.group.proxy().spec, DiscardReason::Unreadable, lost.unwrap_or(1));
                 self.consumers.skip(offset..next);
-                Chunk { offset, next, end: next, messages: Vec::new() }
+                Chunk { offset, next, end: next, messages: Vec::new(), deliveries: Vec::new() }
             }
             ReadMessage::Chunk(chunk) => chunk,
         };

@@ -31,8 +31,19 @@ impl ConsumerCapacity {
         }
     }
 
+    /// The value in thousandths.
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "from 0 to 1000")]
+    pub fn thousandths_at(&self, now: Timestamp) -> u64 {
+        (self.value_at(now) * 1000.0).round() as u64
+    }
+
+    /// Whether that no longer changes with time alone.
+    pub(crate) fn is_steady(&self, now: Timestamp) -> bool {
+        self.thousandths_at(now) == 1000 * u64::from(self.keeps_up == Some(true))
+    }
+
     /// From 0 to 1; 0 without consumers.
-    pub fn value_at(&self, now: Timestamp) -> f64 {
+    fn value_at(&self, now: Timestamp) -> f64 {
         let Some(target) = self.keeps_up.map(f64::from) else { return 0.0 };
         let elapsed = Duration::from_millis(now.0.saturating_sub(self.since.0));
         target + (self.average - target) * (-elapsed.div_duration_f64(WINDOW)).exp()

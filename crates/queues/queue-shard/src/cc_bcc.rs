@@ -7,12 +7,9 @@
 //! and `BCC` is set to `false` to mark that `CC` no longer routes. Publishers cannot forge this
 //! marker, because a `BCC` that is not an array is refused.
 
-use amq_protocol_types::AMQPValue;
 use message::properties::MessageExt as _;
 use message::table::{self, Value};
 use model::message::Message;
-
-use crate::dead_letter;
 
 const CC_HEADER: &str = "CC";
 const BCC_HEADER: &str = "BCC";
@@ -38,9 +35,9 @@ impl ExtraRoutingKeys {
 
 /// Records in the headers that a dead-letter routing key has overridden the original keys.
 pub(crate) fn mark_overridden(headers: &mut Vec<u8>) {
-    *headers = table::without_key(headers, BCC_HEADER);
+    table::remove(headers, BCC_HEADER);
     if table::get(headers, CC_HEADER).is_some() {
-        dead_letter::put_field(headers, BCC_HEADER, AMQPValue::Boolean(false));
+        table::append(headers, BCC_HEADER, Value { tag: b't', bytes: &[0] });
     }
 }
 

@@ -28,7 +28,7 @@ use crate::rpc::reply_to::ReplyTo;
 use crate::rpc::response::QueueResponse;
 use crate::spec::{QueueRole, QueueSpec};
 use crate::unacknowledged::UnacknowledgedRequest;
-use crate::view::{QueueView, ShardView};
+use crate::view::{QueueView, Scope, ShardView};
 
 /// Commands posted together, which the shard applies in order.
 #[derive(Debug)]
@@ -70,8 +70,8 @@ pub enum Command {
     /// Notifies all queues.
     Event(ShardEvent),
     /// Requests the statistics of the queues that this node hosts or leads, and of its leaderless
-    /// replicas. With `only`, the cost does not depend on the number of other queues.
-    ViewAll { only: Option<Arc<[QueueId]>>, reply_tx: oneshot::Sender<ShardView> },
+    /// replicas.
+    ViewAll { scope: Scope, reply_tx: oneshot::Sender<ShardView> },
     /// Stops the shard after the current batch; submitted journal writes are unaffected. Replies
     /// with the highest sequence number that each durable classic queue may have delivered.
     Stop { reply_tx: oneshot::Sender<Vec<(QueueId, Seq)>> },

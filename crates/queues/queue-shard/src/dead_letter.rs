@@ -8,7 +8,6 @@
 
 pub mod replay;
 
-use amq_protocol_types::{AMQPValue, FieldArray, FieldTable};
 use message::delay::{DELAY_HEADER, DelayRequest, ID_HEADER};
 use message::properties::{MessageExt as _, Properties};
 use message::table::{self, Value};
@@ -17,8 +16,11 @@ use queue_core::effect::DeadLetterReason;
 
 use crate::cc_bcc::{self, ExtraRoutingKeys};
 
-/// Size of the length prefix of an encoded table, in bytes.
-const TABLE_PREFIX_LEN: usize = 4;
+/// The exchange, queue and reason of the first and of the last death.
+const SUMMARIES: [[&str; 3]; 2] = [
+    ["x-first-death-exchange", "x-first-death-queue", "x-first-death-reason"],
+    ["x-last-death-exchange", "x-last-death-queue", "x-last-death-reason"],
+];
 
 /// The field that marks an `x-death` entry as older than the message's last move.
 const MOVED_FIELD: &str = "moved";
@@ -69,25 +71,25 @@ pub(crate) fn build_dead_letter(
         Some(entry) => increment_count(&table::without_key(entry, MOVED_FIELD)),
         None => new_entry(message, &original_keys, &properties, death),
     };
-    let mut entries = Vec::new();
+    let mut entries = Vec::with_capacity(2 * newest.len());
     table::put_value(&mut entries, Value { tag: b'F', bytes: &newest });
     for entry in earlier().filter(|entry| !matches_death(entry, death)) {
         table::put_value(&mut entries, Value { tag: b'F', bytes: entry });
     }
 
-    let mut headers = old_headers.to_vec();
+    let summaries = &SUMMARIES[usize::from(message.is_dead_lettered())..];
+    let is_replaced = |key: &[u8]| {
+        key == b"x-death" || summaries.as_flattened().iter().any(|name| name.as_bytes() == key)
+    };
+    let mut headers = table::without(old_headers, is_replaced);
+    headers.reserve(4 * newest.len());
     if death.routing_key.is_some() {
         cc_bcc::mark_overridden(&mut headers);
     }
-    table::set(&mut headers, "x-death", Value { tag: b'A', bytes: &entries });
-    let summary =
-        [("exchange", message.exchange()), ("queue", death.queue), ("reason", death.reason.name())];
-    let is_first = !message.is_dead_lettered();
-    for prefix in is_first.then_some("first").into_iter().chain(["last"]) {
-        for (name, value) in summary {
-            let value = Value { tag: b'S', bytes: value.as_bytes() };
-            table::set(&mut headers, &format!("x-{prefix}-death-{name}"), value);
-        }
+    table::append(&mut headers, "x-death", Value { tag: b'A', bytes: &entries });
+    let values = [message.exchange(), death.queue, death.reason.name()];
+    for (name, value) in summaries.as_flattened().iter().zip(values.iter().cycle()) {
+        table::append(&mut headers, name, Value::string(value.as_bytes()));
     }
 
     let properties = Properties { expiration: None, headers: Some(&headers), ..properties };
@@ -109,12 +111,13 @@ pub(crate) fn build_due_message(message: &Message) -> DeadLetter {
         return DeadLetter { message: message.detach(), routing_keys };
     };
     let negated = -delay.0.cast_signed();
-    // Older versions of Spring AMQP read the header only as a 32-bit integer.
-    let value = i32::try_from(negated).map_or(AMQPValue::LongLongInt(negated), AMQPValue::LongInt);
     let message = message.edit_headers(|headers| {
         table::remove(headers, ID_HEADER);
-        table::remove(headers, DELAY_HEADER);
-        put_field(headers, DELAY_HEADER, value);
+        // Older versions of Spring AMQP read the header only as a 32-bit integer.
+        match i32::try_from(negated).map(i32::to_be_bytes) {
+            Ok(bytes) => table::set(headers, DELAY_HEADER, Value { tag: b'I', bytes: &bytes }),
+            Err(_) => table::set_integer(headers, DELAY_HEADER, negated),
+        }
     });
     DeadLetter { message, routing_keys }
 }
@@ -168,20 +171,21 @@ fn new_entry(
     properties: &Properties<'_>,
     death: DeathInfo<'_>,
 ) -> Vec<u8> {
-    let mut entry = Vec::new();
+    let mut entry = Vec::with_capacity(192);
     if let Some(expiration) = properties.expiration {
-        let expiration = AMQPValue::LongString(expiration.to_vec().into());
-        put_field(&mut entry, "original-expiration", expiration);
+        table::append(&mut entry, "original-expiration", Value::string(expiration));
     }
-    put_field(&mut entry, "count", AMQPValue::LongLongInt(1));
-    put_field(&mut entry, "reason", long_string(death.reason.name()));
-    put_field(&mut entry, "queue", long_string(death.queue));
-    put_field(&mut entry, "time", AMQPValue::Timestamp(death.time));
-    put_field(&mut entry, "exchange", long_string(message.exchange()));
+    table::set_integer(&mut entry, "count", 1);
+    table::append(&mut entry, "reason", Value::string(death.reason.name().as_bytes()));
+    table::append(&mut entry, "queue", Value::string(death.queue.as_bytes()));
+    table::append(&mut entry, "time", Value { tag: b'T', bytes: &death.time.to_be_bytes() });
+    table::append(&mut entry, "exchange", Value::string(message.exchange().as_bytes()));
     // The keys in `CC` are long strings, but no binding key has more than 255 bytes.
-    let keys = keys.iter().take(MAX_RECORDED_KEYS).map(|key| truncate_short_string(key));
-    let keys: Vec<AMQPValue> = keys.map(long_string).collect();
-    put_field(&mut entry, "routing-keys", AMQPValue::FieldArray(FieldArray::from(keys)));
+    let mut items = Vec::with_capacity(64);
+    for key in keys.iter().take(MAX_RECORDED_KEYS) {
+        table::put_value(&mut items, Value::string(truncate_short_string(key).as_bytes()));
+    }
+    table::append(&mut entry, "routing-keys", Value { tag: b'A', bytes: &items });
     entry
 }
 
@@ -190,7 +194,7 @@ fn increment_count(entry: &[u8]) -> Vec<u8> {
     let count = table::get(entry, "count").and_then(|count| count.as_integer()).unwrap_or_default();
     let from_count = table::without_key(entry, "original-expiration");
     let mut repeated = entry[..entry.len() - from_count.len()].to_vec();
-    put_field(&mut repeated, "count", AMQPValue::LongLongInt(count.saturating_add(1)));
+    table::set_integer(&mut repeated, "count", count.saturating_add(1));
     repeated.extend(table::without_key(&from_count, "count"));
     repeated
 }
@@ -204,29 +208,15 @@ fn string_field<'a>(fields: &'a [u8], name: &str) -> &'a [u8] {
     table::get(fields, name).and_then(|value| value.as_string()).unwrap_or_default()
 }
 
-fn long_string(value: &str) -> AMQPValue {
-    AMQPValue::LongString(value.as_bytes().to_vec().into())
-}
-
 /// The encoded entries of `x-death`, newest first.
 fn death_entries(headers: &[u8]) -> impl Iterator<Item = &[u8]> {
     let items = table::get(headers, "x-death").and_then(|value| value.items());
     items.into_iter().flatten().filter_map(|Value { tag, bytes }| (tag == b'F').then_some(bytes))
 }
 
-/// Appends a field to an encoded table.
-pub(crate) fn put_field(fields: &mut Vec<u8>, name: &str, value: AMQPValue) {
-    let mut field = FieldTable::default();
-    field.insert(name.into(), value);
-    fields.extend_from_slice(&table::encode(&field)[TABLE_PREFIX_LEN..]);
-}
-
-/// Returns a copy of the message with a header added or replaced.
-pub fn with_header(message: &Message, name: &str, value: AMQPValue) -> Message {
-    message.edit_headers(|headers| {
-        table::remove(headers, name);
-        put_field(headers, name, value);
-    })
+/// Returns a copy of the message with an integer header added or replaced.
+pub fn with_header(message: &Message, name: &str, value: i64) -> Message {
+    message.edit_headers(|headers| table::set_integer(headers, name, value))
 }
 
 #[cfg(test)]

@@ -1,6 +1,5 @@
 //! The form in which a consumer receives a stored message.
 
-use amq_protocol_types::AMQPValue;
 use message::properties::MessageExt as _;
 use message::table::{self, Value};
 use model::id::Seq;
@@ -17,14 +16,14 @@ pub fn prepare(message: Message, queue: &Queue, seq: Seq, acquired: u32, failed:
     let headers = queue.settings().count_headers(acquired, failed);
     let message = with_error(cc_bcc::strip_bcc(message), queue.last_error(seq));
     headers.fold(message, |message, (name, count)| {
-        dead_letter::with_header(&message, name, AMQPValue::LongLongInt(count.into()))
+        dead_letter::with_header(&message, name, count.into())
     })
 }
 
 /// Adds the number of failures to a redelivery over AMQP 1.0, which reports it for every type of queue.
 /// Even 0 replaces what the publisher has sent.
 pub fn with_failures(message: &Message, failed: u32) -> Message {
-    dead_letter::with_header(message, "x-delivery-count", AMQPValue::LongLongInt(failed.into()))
+    dead_letter::with_header(message, "x-delivery-count", failed.into())
 }
 
 /// Adds the last error that a worker has reported, if there is one.

@@ -50,6 +50,7 @@ pub mod shards;
 mod sparse_map;
 pub mod spec;
 pub mod storage;
+mod sums;
 pub mod taps;
 pub mod totals;
 pub mod traffic;

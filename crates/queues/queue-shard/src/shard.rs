@@ -22,7 +22,8 @@ use crate::rpc::command::QueueCommand;
 use crate::rpc::reply_to::ReplyTo;
 use crate::rpc::response::Reply;
 use crate::spec::QueueSpec;
-use crate::view::ShardView;
+use crate::sums::RunningSums;
+use crate::view::{Scope, ShardView};
 
 /// Number of commands after which the shard ends a batch and yields; a few milliseconds of work.
 const MAX_BATCH_COMMANDS: usize = 8192;
@@ -46,6 +47,7 @@ pub struct Shard {
     /// Each waits until its LSN is durable; see [`ShardContext::batch_replies`].
     replies: VecDeque<(Lsn, (ReplyTo, Reply))>,
     demand: DemandWatch,
+    sums: RunningSums,
     submitted_lsn: Lsn,
     stop_reply: Option<oneshot::Sender<Vec<(QueueId, Seq)>>>,
 }
@@ -61,6 +63,7 @@ impl Shard {
             confirms: ConfirmQueue::default(),
             replies: VecDeque::new(),
             demand: DemandWatch::default(),
+            sums: RunningSums::default(),
             submitted_lsn: Lsn::default(),
             stop_reply: None,
         }
@@ -230,8 +233,8 @@ impl Shard {
                 Command::Event(event) => self.broadcast(event),
                 // Cancelled requests must cost nothing, because no limit counts them.
                 Command::ViewAll { reply_tx, .. } if reply_tx.is_closed() => {}
-                Command::ViewAll { only, reply_tx } => {
-                    command::send_reply(reply_tx, self.view(only.as_deref()));
+                Command::ViewAll { scope, reply_tx } => {
+                    command::send_reply(reply_tx, self.view(&scope));
                 }
                 Command::Stop { reply_tx } => self.stop_reply = Some(reply_tx),
             }
@@ -251,11 +254,13 @@ impl Shard {
         if index != LOCAL_TYPE {
             self.type_indexes.insert(spec.id, index);
         }
+        self.sums.on_changed(spec.id);
         self.types[index].open(&mut self.cx, spec);
     }
 
     fn handle(&mut self, id: QueueId, op: QueueOp) {
         let index = self.type_index(id);
+        self.sums.on_changed(id);
         if let QueueOp::Remove = op {
             self.type_indexes.remove(&id);
             self.demand.update(id, || None);
@@ -284,6 +289,7 @@ impl Shard {
     }
 
     fn broadcast(&mut self, event: ShardEvent) {
+        self.sums = RunningSums::default();
         let already_dirty = self.cx.dirty.len();
         for queues in self.types.iter_mut().rev() {
             queues.on_shard_event(&mut self.cx, event);
@@ -292,18 +298,24 @@ impl Shard {
         self.cx.dirty[already_dirty..].sort_unstable();
     }
 
-    fn view(&self, only: Option<&[QueueId]>) -> ShardView {
-        let mut ids: Vec<QueueId> = match only {
-            Some(ids) => ids.to_vec(),
-            None => self.types.iter().flat_map(|queues| queues.queue_ids()).collect(),
+    fn view(&mut self, scope: &Scope) -> ShardView {
+        let Self { cx, types, type_indexes, sums, .. } = self;
+        let all = || types.iter().flat_map(|queues| queues.queue_ids()).collect();
+        let view = |id| types[type_indexes.get(&id).copied().unwrap_or(LOCAL_TYPE)].view(cx, id);
+        let mut ids: Vec<QueueId> = match scope {
+            Scope::All => all(),
+            Scope::Only(ids) => ids.to_vec(),
+            Scope::Sums => {
+                cx.dirty.iter().for_each(|id| sums.on_changed(*id));
+                return sums.view((&cx.router.state(), cx.now), all, view);
+            }
         };
         // Views are large, so sort the IDs instead.
         ids.sort_unstable();
         let mut queues = Vec::with_capacity(ids.len());
-        let view = |id| self.types[self.type_index(id)].view(&self.cx, id);
         queues.extend(ids.into_iter().filter_map(view));
-        let deleted = self.types.iter().flat_map(|queues| queues.deleted_views(&self.cx));
-        ShardView { queues, deleted: deleted.collect() }
+        let deleted = types.iter().flat_map(|queues| queues.deleted_views(cx)).collect();
+        ShardView { queues, sums: Vec::new(), deleted }
     }
 
     /// Ticks the queues whose deadlines have passed.
@@ -356,6 +368,7 @@ impl Shard {
             let index = self.type_index(id);
             self.types[index].on_submitted(&mut self.cx, id, lsn);
             self.demand.update(id, || self.types[index].wants_messages(id));
+            self.sums.on_changed(id);
         }
         debug_assert!(self.cx.dirty.is_empty(), "a queue was marked dirty during the flush");
         self.cx.dirty = dirty;
@@ -402,6 +415,7 @@ impl Shard {
     /// Shrinks the cache to 7/8 of its budget. The margin avoids visiting all queues in every
     /// batch.
     fn evict(&mut self) {
+        self.sums = RunningSums::default();
         let budget = self.cx.budget.cached;
         let target_bytes = budget - budget / 8;
         let queues =

@@ -4,7 +4,7 @@ use std::fmt;
 
 use journal::handle::JournalHandle;
 use journal::journal::Journal;
-use journal::op::{Lsn, Op};
+use journal::op::Lsn;
 use model::time::Timestamp;
 use runtime::clock;
 
@@ -12,11 +12,6 @@ use runtime::clock;
 pub trait ShardStorage: JournalHandle + fmt::Debug {
     /// Returns the durable watermark.
     fn durable(&self) -> Lsn;
-
-    /// Submits operations that no client waits for; see [`Journal::submit_deferred`].
-    fn submit_deferred(&self, ops: Vec<Op>) -> Lsn {
-        self.submit(ops)
-    }
 
     /// Returns the current time. Unit tests override this method.
     fn now(&self) -> Timestamp {
@@ -27,9 +22,5 @@ pub trait ShardStorage: JournalHandle + fmt::Debug {
 impl ShardStorage for Journal {
     fn durable(&self) -> Lsn {
         Journal::durable(self)
-    }
-
-    fn submit_deferred(&self, ops: Vec<Op>) -> Lsn {
-        Journal::submit_deferred(self, ops)
     }
 }

@@ -1,12 +1,16 @@
 //! Queue and consumer statistics reported by a shard.
 
+use std::sync::Arc;
+
 use amq_protocol_types::FieldTable;
 use client_api::request::ChannelId;
 use model::balance::Balance;
+use model::gauges::{QueueGauges, QueueSums};
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId};
 use model::scheduling::{GroupTotals, WaitReason};
+use model::settings::Deduplication;
 use model::stream::StreamStats;
-use model::time::Millis;
+use model::time::{Millis, Timestamp};
 use queue_core::queue::Queue;
 use queue_core::queue::select::LimitedTime;
 
@@ -14,6 +18,9 @@ use crate::capacity::ConsumerCapacity;
 use crate::head_timestamp::HeadTimestamp;
 use crate::rpc::command::ConsumerSpec;
 use crate::totals::Counters;
+
+/// The further memory that a ready message takes if it has a group key.
+const GROUP_KEY_BYTES: u64 = 12;
 
 /// A snapshot of one queue's statistics.
 #[derive(Debug, Clone, Default)]
@@ -100,6 +107,55 @@ impl QueueView {
         self.ready + self.unsettled + self.delayed + self.dead_letters
     }
 
+    /// Whether this is the last known state of a replica, and not that of the queue.
+    pub fn is_hearsay(&self) -> bool {
+        self.is_leaderless && self.term.is_none()
+    }
+
+    pub fn gauges(&self, now: Timestamp) -> QueueGauges {
+        let Self { ready, ready_bytes, unsettled, unsettled_bytes, transient, .. } = *self;
+        let bytes = ready_bytes + unsettled_bytes + self.delayed_bytes + self.dead_letter_bytes;
+        let persistent = self.messages().saturating_sub(transient.messages);
+        let sums = QueueSums {
+            queues: 1,
+            messages: self.messages(),
+            bytes,
+            ready,
+            ready_bytes,
+            unsettled,
+            unsettled_bytes,
+            persistent,
+            persistent_bytes: if persistent > 0 {
+                bytes.saturating_sub(transient.bytes)
+            } else {
+                0
+            },
+            in_memory: self.in_memory,
+            in_memory_bytes: self.in_memory_bytes,
+            consumers: self.consumers.len() as u64,
+            consumer_capacity: self.capacity.thousandths_at(now),
+            memory: self.memory(),
+            disk_reads: self.counters.disk_reads,
+            disk_writes: self.counters.disk_writes,
+        };
+        QueueGauges {
+            sums,
+            oldest_ready_at: self.oldest_ready_at.filter(|_| self.stream.is_none()),
+            oldest_unsettled_at: self.oldest_unsettled_at,
+            commit_latency: self.commit_latency,
+        }
+    }
+
+    fn memory(&self) -> u64 {
+        let keys = self.deduplication_keys.unwrap_or(0) * Deduplication::KEY_BYTES;
+        // A stream keeps no state per message.
+        let ready = self.stream.map_or(self.ready * 9, |stream| stream.segments * 50);
+        let groups = self.groups.map_or(0, |groups| {
+            groups.table_bytes() + self.ready.saturating_sub(groups.without_key) * GROUP_KEY_BYTES
+        });
+        ready + keys + groups + (self.messages() - self.ready) * 40 + 1024
+    }
+
     /// Fills in the statistics that are common to classic and quorum queues.
     pub fn from_state_machine(id: QueueId, queue: &Queue, consumers: Vec<ConsumerView>) -> Self {
         debug_assert!(queue.balance().adds_up_to(queue.present_count()), "{:?}", queue.balance());
@@ -167,8 +223,8 @@ pub struct ConsumerView {
     pub no_ack: bool,
     pub exclusive: bool,
     pub prefetch: u16,
-    pub arguments: std::sync::Arc<FieldTable>,
-    pub user: std::sync::Arc<str>,
+    pub arguments: Arc<FieldTable>,
+    pub user: Arc<str>,
     /// Acknowledgement timeout in milliseconds.
     pub timeout: Option<u64>,
 }
@@ -184,17 +240,31 @@ impl ConsumerView {
             no_ack: spec.acks.no_ack(),
             exclusive: spec.exclusive,
             prefetch: spec.flow.prefetch(),
-            arguments: std::sync::Arc::clone(&spec.arguments),
+            arguments: Arc::clone(&spec.arguments),
             user: spec.user.as_str().into(),
             timeout: spec.timeout.or(default_timeout).map(|timeout| timeout.0),
         }
     }
 }
 
-/// The statistics of a shard's queues, sorted by ID.
+/// The queues whose statistics a shard returns.
 #[derive(Debug, Clone)]
+pub enum Scope {
+    All,
+    /// The cost does not depend on the number of other queues.
+    Only(Arc<[QueueId]>),
+    /// Views only of leaderless replicas and of the broker's own queues, and sums of the others. The
+    /// cost depends on the number of queues that have changed.
+    Sums,
+}
+
+/// The statistics of a shard's queues.
+#[derive(Debug, Clone, Default)]
 pub struct ShardView {
+    /// Sorted by ID.
     pub queues: Vec<QueueView>,
+    /// See [`Scope::Sums`]. Several shards can have a sum for one virtual host.
+    pub sums: Vec<(Arc<str>, QueueGauges)>,
     /// Deleted queues that are still forwarding dead letters, with their virtual hosts.
-    pub deleted: Vec<(std::sync::Arc<str>, QueueView)>,
+    pub deleted: Vec<(Arc<str>, QueueView)>,
 }

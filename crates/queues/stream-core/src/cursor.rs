@@ -8,6 +8,7 @@
 mod tests;
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use model::capacity::shrink_if_sparse;
 use model::message::Message;
@@ -54,7 +55,7 @@ enum Slots {
 pub struct Cursor {
     /// The next offset to deliver or to filter out.
     position: u64,
-    filter: Option<Filter>,
+    filter: Option<Arc<Filter>>,
     slots: Slots,
     /// The offsets of unsettled deliveries, ascending.
     unsettled: VecDeque<u64>,
@@ -78,7 +79,7 @@ impl Cursor {
         let or_unlimited = |limit: u32| if limit == 0 { u64::MAX } else { limit.into() };
         Self {
             position: 0,
-            filter,
+            filter: filter.map(Arc::new),
             slots: match subscription.prefetch {
                 _ if subscription.requires_grants => {
                     Slots::Granted { count: 0, is_demanded: false }
@@ -146,10 +147,6 @@ impl Cursor {
         }
     }
 
-    fn selects(&self, message: &Message) -> bool {
-        self.filter.as_ref().is_none_or(|filter| filter.matches(message))
-    }
-
     /// The number of messages that [`Self::dispatch`] will skip because retention has removed them.
     pub fn missed_before(&self, chunk: &Chunk) -> u64 {
         let retained = chunk.messages_from(self.position).first();
@@ -159,11 +156,9 @@ impl Cursor {
     /// Advances through `chunk`, which must cover the position. Afterwards the cursor is either past
     /// the chunk or not ready.
     pub fn dispatch<'a>(&mut self, chunk: &'a Chunk, mut emit: impl FnMut(Action<'a>)) {
-        for (offset, message) in chunk.messages_from(self.position) {
-            self.position = *offset;
-            if !self.selects(message) {
-                continue;
-            }
+        let filter = self.filter.clone();
+        for (offset, message) in select(chunk, self.position, filter.as_deref()) {
+            self.position = offset;
             if !self.is_ready() {
                 return;
             }
@@ -172,16 +167,16 @@ impl Cursor {
                 return emit(Action::Demand);
             }
             let size = delivery_size(message);
-            if *offset >= self.credited_end && self.unsent_bytes + size > self.credit_bytes {
+            if offset >= self.credited_end && self.unsent_bytes + size > self.credit_bytes {
                 return emit(self.request_credit(chunk));
             }
             if let Slots::Granted { count, .. } | Slots::Link(count) = &mut self.slots {
                 *count -= 1;
             }
-            self.unsettled.push_back(*offset);
+            self.unsettled.push_back(offset);
             self.unsent.push_back(size);
             self.unsent_bytes += size;
-            emit(Action::Deliver { offset: *offset, message });
+            emit(Action::Deliver { offset, message });
         }
         self.position = chunk.next;
     }
@@ -189,10 +184,9 @@ impl Cursor {
     /// Requests credit for up to a window of messages that have a slot.
     fn request_credit<'a>(&mut self, chunk: &Chunk) -> Action<'a> {
         let (mut last, mut bytes) = (self.position, 0);
-        let messages = chunk.messages_from(self.position).iter();
-        let selected = messages.filter(|(_, message)| self.selects(message));
+        let selected = select(chunk, self.position, self.filter.as_deref());
         for (offset, message) in selected.take(self.free_slots()) {
-            (last, bytes) = (*offset, bytes + delivery_size(message));
+            (last, bytes) = (offset, bytes + delivery_size(message));
             if bytes >= self.window_bytes {
                 break;
             }
@@ -260,6 +254,14 @@ impl Cursor {
             _ => 0,
         }
     }
+}
+
+fn select<'a>(
+    chunk: &'a Chunk,
+    offset: u64,
+    filter: Option<&Filter>,
+) -> impl Iterator<Item = (u64, &'a Message)> {
+    chunk.select_from(offset, move |message| filter.is_none_or(|filter| filter.matches(message)))
 }
 
 fn delivery_size(message: &Message) -> u64 {

@@ -1,10 +1,16 @@
 //! The messages by which a consumer's node reads from a member, in the derived encoding.
 
+use std::sync::OnceLock;
+
+use message::properties::MessageExt as _;
+use message::table;
 use model::message::Message;
 use model::{DecodeError, codec};
 use serde::{Deserialize, Serialize};
 
-/// All retained messages with offsets in `offset..next`, as consumers receive them.
+use crate::options::OFFSET;
+
+/// All retained messages with offsets in `offset..next`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Chunk {
     pub offset: u64,
@@ -14,9 +20,35 @@ pub struct Chunk {
     pub end: u64,
     /// With their offsets, in ascending order.
     pub messages: Vec<(u64, Message)>,
+    /// Empty if `messages` are as consumers receive them, as they are between nodes. Otherwise each is
+    /// converted when it is first delivered, which spares those that filters skip.
+    #[serde(skip)]
+    pub deliveries: Vec<OnceLock<Message>>,
+}
+
+/// A stored message as consumers receive it. The copy does not keep its record in memory.
+pub fn to_delivery(offset: u64, stored: &Message) -> Message {
+    stored.edit_headers(|headers| {
+        table::remove(headers, "BCC");
+        table::set_integer(headers, OFFSET, offset.cast_signed());
+    })
 }
 
 impl Chunk {
+    /// The messages from `offset` on that `is_selected`, as consumers receive them.
+    pub fn select_from(
+        &self,
+        offset: u64,
+        is_selected: impl Fn(&Message) -> bool,
+    ) -> impl Iterator<Item = (u64, &Message)> {
+        let messages = self.messages_from(offset);
+        let indexed = messages.iter().zip(self.messages.len() - messages.len()..);
+        indexed.filter(move |((_, it), _)| is_selected(it)).map(|((offset, message), index)| {
+            let convert = || to_delivery(*offset, message);
+            (*offset, self.deliveries.get(index).map_or(message, |it| it.get_or_init(convert)))
+        })
+    }
+
     /// The messages from `offset` on.
     pub fn messages_from(&self, offset: u64) -> &[(u64, Message)] {
         &self.messages[self.messages.partition_point(|(other, _)| *other < offset)..]
@@ -79,7 +111,7 @@ mod tests {
             .iter()
             .map(|offset| (*offset, Message::from_parts("", "", &[0, 0], b"x")))
             .collect();
-        ReadMessage::Chunk(Chunk { offset: 3, next: 7, end: 9, messages })
+        ReadMessage::Chunk(Chunk { offset: 3, next: 7, end: 9, messages, deliveries: Vec::new() })
     }
 
     #[test]

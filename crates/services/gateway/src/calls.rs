@@ -46,6 +46,7 @@ use queue_shard::command::{Batch, Command, ConsumeRequest, ConsumeResult, Settle
 use queue_shard::rpc::command::{AckMode, ConsumerSpec, QueueCommand, SeqRange};
 use queue_shard::rpc::reply_to::ReplyTo;
 use queue_shard::rpc::response::Reply as QueueReply;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::connections::ConsumerRecord;
@@ -178,16 +179,29 @@ impl Gateway {
         request: impl FnOnce(ReplyTo) -> Command,
     ) -> Result<QueueReply, Error> {
         self.flush_all().await;
-        let (reply_to, mut reply_rx) = ReplyTo::channel();
-        let commands = vec![request(reply_to)];
+        let (reply_to, reply_rx) = ReplyTo::channel();
+        self.post_requests(queue, vec![request(reply_to)]);
+        self.receive_reply(queue, reply_rx).await
+    }
+
+    /// Each of the `commands` needs a call of [`Self::receive_reply`].
+    fn post_requests(&mut self, queue: QueueId, commands: Vec<Command>) {
+        // After a timeout or a cancellation, a request stays counted: its reply may carry a message,
+        // which must be requeued when the gateway is dropped.
+        self.requests_in_doubt += commands.len();
         let connection = Some(Arc::clone(&self.record.handle));
         self.cx.shards.post(queue, Batch { connection, bytes: 0, commands });
-        // After a timeout (`?`) or a cancellation, the request stays counted: its reply may carry a
-        // message, which must be requeued when the gateway is dropped.
-        self.requests_in_doubt += 1;
+    }
+
+    async fn receive_reply(
+        &mut self,
+        queue: QueueId,
+        mut reply_rx: oneshot::Receiver<QueueReply>,
+    ) -> Result<QueueReply, Error> {
         let state = self.cx.router.state();
         let is_replicated = |queue: &&Arc<Queue>| !matches!(queue.location(), Location::Node(_));
-        let replicated = state.queue_by_id(queue).filter(is_replicated);
+        let replicated =
+            state.queue_by_id(queue).filter(|it| reply_rx.is_empty() && is_replicated(it));
         let reply = if let Some(queue) = replicated {
             let timeout = self.cx.config.request_timeout;
             loop {
@@ -334,18 +348,74 @@ impl Gateway {
         no_ack: bool,
         max_bytes: u64,
     ) -> Result<Reply, Error> {
+        let (record, acks) = self.prepare_get(queue, no_ack).await?;
+        let reply =
+            self.call_shard(record.id, QueueCommand::get(self.id(), acks, max_bytes)).await?;
+        self.finish_get(channel, &record, no_ack, reply).await
+    }
+
+    /// Performs up to `count` gets together, so that they share one log entry. Each may return an equal
+    /// part of `max_bytes`. A refusal is the last reply.
+    pub async fn get_batch(
+        &mut self,
+        queue: &str,
+        no_ack: bool,
+        mut count: u64,
+        max_bytes: u64,
+    ) -> Vec<Reply> {
+        let mut replies = Vec::new();
+        let fetch = async {
+            self.refresh_metadata();
+            let (record, acks) = self.prepare_get(queue, no_ack).await?;
+            if count > 1
+                && let QueueReply::Counted(counts) = self.probe(&record).await?
+            {
+                count = counts.ready.clamp(1, count);
+            }
+            let request = |_| {
+                let (reply_to, reply_rx) = ReplyTo::channel();
+                let get = QueueCommand::get(self.id(), acks, max_bytes / count);
+                (Command::request(record.id, get, reply_to), reply_rx)
+            };
+            let (commands, receivers): (_, Vec<_>) = (0..count).map(request).unzip();
+            self.post_requests(record.id, commands);
+            for reply_rx in receivers {
+                let reply = self.receive_reply(record.id, reply_rx).await?;
+                replies.push(self.finish_get(0, &record, no_ack, reply).await?);
+            }
+            Ok(())
+        };
+        let refusal = fetch.await.err().map(Reply::Refused);
+        replies.extend(refusal);
+        replies
+    }
+
+    async fn prepare_get(
+        &mut self,
+        queue: &str,
+        no_ack: bool,
+    ) -> Result<(Arc<Queue>, AckMode), Error> {
         let record = self.check_readable(queue).await?;
         stream::check_removal(&record, "basic.get")?;
         // An operator who removes messages through the HTTP API does not process them.
         if no_ack && self.kind != Kind::Admin {
             check_no_ack(&record)?;
         }
-        let id = record.id;
-        self.consumers.track_use(id);
-        let acks = if no_ack { AckMode::Node } else { AckMode::Client };
-        match self.call_shard(id, QueueCommand::get(self.id(), acks, max_bytes)).await? {
+        self.consumers.track_use(record.id);
+        Ok((record, if no_ack { AckMode::Node } else { AckMode::Client }))
+    }
+
+    async fn finish_get(
+        &mut self,
+        channel: ChannelId,
+        record: &Queue,
+        no_ack: bool,
+        reply: QueueReply,
+    ) -> Result<Reply, Error> {
+        let (id, queue) = (record.id, &*record.name);
+        match reply {
             QueueReply::GetOk { seq, redelivered, message, remaining } => {
-                self.accept_fetched(&record, seq, no_ack).await?;
+                self.accept_fetched(record, seq, no_ack).await?;
                 if !no_ack {
                     self.consumers.on_fetched(channel, id, seq);
                 }

@@ -1,10 +1,11 @@
 //! Registry of the node's client connections.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use amq_protocol_types::AMQPValue;
 use auth::Principal;
 use client_api::mailbox::Mailbox;
 use client_api::request::{ChannelId, Error, Event};
@@ -14,6 +15,7 @@ use metadata::access::Access;
 use metadata::objects::Name;
 use metadata::state::State;
 use model::flow::{FlowCause, FlowReason};
+use model::gauges::ClientGauges;
 use model::id::{ConnectionId, ConsumerId, QueueId};
 use model::refusal::code;
 use parking_lot::Mutex;
@@ -101,6 +103,13 @@ impl ConnectionRecord {
         self.login.lock().clone()
     }
 
+    /// Whether the connection has completed its handshake, as `user` if that is given.
+    pub fn is_open_as(&self, user: Option<&str>) -> bool {
+        let login = self.login.lock();
+        let name = login.user.as_ref().map(|it| &*it.name);
+        login.access.is_some() && (user.is_none() || user == name)
+    }
+
     /// See [`Principal::user_backend`]. `None` before the login.
     pub fn user_backend(&self) -> Option<String> {
         self.login.lock().user.as_ref().and_then(Principal::user_backend).map(str::to_owned)
@@ -117,7 +126,10 @@ impl ConnectionRecord {
     pub fn busy_status(&self) -> Option<ConnectionStatus> {
         let LoginState { user, access } = self.login();
         let [bytes_in, bytes_out, frames_in, frames_out] = *self.counters.lock();
+        let name = self.client.get().and_then(|(_, name)| name.as_deref());
+        let name = name.map(|it| ("connection_name".into(), AMQPValue::LongString(it.into())));
         let session = SessionStatus {
+            client_properties: BTreeMap::from_iter(name).into(),
             protocol: match self.peer.protocol {
                 ClientProtocol::Amqp => {
                     (*self.protocol_name.get().unwrap_or(&AMQP_PROTOCOL)).to_owned()
@@ -238,10 +250,24 @@ pub struct Connections {
 #[derive(Debug, Default)]
 struct OpenConnections {
     records: BTreeMap<ConnectionId, Arc<ConnectionRecord>>,
+    by_name: BTreeSet<(String, ConnectionId)>,
+    /// The connections that have been used since they last reported their status.
+    active: BTreeSet<ConnectionId>,
+    /// The sums of the others, by protocol.
+    idle: BTreeMap<String, ClientGauges>,
     /// The alarms last sent to the connections. Shares a lock with `records`, so that a new
     /// connection sees each change exactly once.
     holds: Holds,
 }
+
+impl OpenConnections {
+    fn select(&self, ids: impl Iterator<Item = ConnectionId>) -> Vec<Arc<ConnectionRecord>> {
+        ids.filter_map(|id| self.records.get(&id).cloned()).collect()
+    }
+}
+
+/// The protocol of an idle connection, and what it adds to the sums.
+pub(crate) type Share = (String, ClientGauges);
 
 impl Connections {
     /// Registers a connection that is named after its addresses.
@@ -267,6 +293,8 @@ impl Connections {
             record.handle.sink.post_one(Event::Blocked(reason));
         }
         open.records.insert(record.id, Arc::clone(&record));
+        open.by_name.insert((record.name.clone(), record.id));
+        open.active.insert(record.id);
         record
     }
 
@@ -297,8 +325,52 @@ impl Connections {
         self.ids.set_node(node, boot);
     }
 
-    pub fn remove(&self, id: ConnectionId) {
-        self.open.lock().records.remove(&id);
+    /// The connection must be active.
+    pub(crate) fn remove(&self, record: &ConnectionRecord) {
+        let mut open = self.open.lock();
+        open.records.remove(&record.id);
+        open.by_name.remove(&(record.name.clone(), record.id));
+        open.active.remove(&record.id);
+    }
+
+    /// Replaces the share of a connection in the sums. An active one has none.
+    pub(crate) fn set_idle(&self, id: ConnectionId, old: Option<&Share>, new: Option<&Share>) {
+        let mut open = self.open.lock();
+        if let Some((protocol, gauges)) = old {
+            open.idle.get_mut(protocol).into_iter().for_each(|sum| *sum -= *gauges);
+            open.active.insert(id);
+        }
+        if let Some((protocol, gauges)) = new {
+            *open.idle.entry(protocol.clone()).or_default() += *gauges;
+            open.active.remove(&id);
+        }
+    }
+
+    /// The connections that must be asked for their status, and the sums of the others by protocol.
+    pub fn active_and_idle(&self) -> (Vec<Arc<ConnectionRecord>>, BTreeMap<String, ClientGauges>) {
+        let open = self.open.lock();
+        (open.select(open.active.iter().copied()), open.idle.clone())
+    }
+
+    /// Usually one. A link that restarts can have two for a moment.
+    pub fn named(&self, name: &str) -> Vec<Arc<ConnectionRecord>> {
+        let open = self.open.lock();
+        let later = open.by_name.range((name.to_owned(), ConnectionId(0))..);
+        open.select(later.take_while(|(other, _)| other == name).map(|(_, id)| *id))
+    }
+
+    /// The `owners` on this node, and the connections that consume from the sorted `queues`.
+    pub fn users_of(
+        &self,
+        queues: &[QueueId],
+        owners: impl Iterator<Item = ConnectionId>,
+    ) -> Vec<Arc<ConnectionRecord>> {
+        let is_selected = |it: &ConsumerRecord| queues.binary_search(&it.queue).is_ok();
+        let open = self.open.lock();
+        let consumers = open.records.values().filter(|record| {
+            record.shards.get().is_some() && record.consumers.lock().values().any(is_selected)
+        });
+        open.select(consumers.map(|record| record.id).chain(owners))
     }
 
     /// Returns the open connections, oldest first.

@@ -74,7 +74,7 @@ impl Gateway {
         let result = store.submit_unsynced(command, fence, self.wait_for_majority_timeout()).await;
         // An exclusive queue may yet be created, and must then be deleted.
         let is_unknown = result.as_ref().is_err_and(|it| it.kind == RefusalKind::Unavailable);
-        self.requests_in_doubt += u32::from(is_unknown);
+        self.requests_in_doubt += usize::from(is_unknown);
         let (outcome, lsn) = result?;
         self.unsynced_lsn = self.unsynced_lsn.max(lsn);
         Ok(outcome)

@@ -149,7 +149,8 @@ impl Gateway {
                 self.cx.router.state().queue_by_id(queue).is_some_and(|it| it.auto_delete);
             // No client waits for a forced close, and the home node deletes the queue in any case.
             if is_auto && !self.record.is_force_closed() {
-                drop(self.stop_unused(queue).await);
+                // Every batch allocates this future.
+                drop(Box::pin(self.stop_unused(queue)).await);
             }
         }
     }

@@ -80,6 +80,7 @@ use client_api::request::{
     Unsettled, WrittenDeliveries,
 };
 use client_api::session::{BoxFuture, ClientSession, Hold};
+use client_api::status::ConnectionStatus;
 use client_api::status::{ClientProtocol, TlsPeer};
 use cluster::metadata_store::LocalNode;
 use futures_util::FutureExt as _;
@@ -171,7 +172,8 @@ pub struct Gateway {
     /// Number of requests that may have taken effect without this gateway handling their reply.
     /// A request that times out or is cancelled deliberately stays counted, because any value but 0
     /// makes `Drop` call [`Self::clean_up_after_abort`].
-    requests_in_doubt: u32,
+    requests_in_doubt: usize,
+    idle_share: Option<Box<connections::Share>>,
     /// The `connection_name` client property, for the log.
     client_name: Option<String>,
     /// Present while the connection is open.
@@ -197,6 +199,7 @@ impl Gateway {
             unsynced_lsn: None,
             may_own_queues: false,
             requests_in_doubt: 0,
+            idle_share: None,
             client_name: None,
             admission: None,
             channel_permits: Vec::new(),
@@ -565,6 +568,24 @@ impl ClientSession for Gateway {
         self.meters.traffic.set_transferred(ByteCounters { received, sent });
     }
 
+    fn rest(&mut self) {
+        if let Phase::Open(session) = &mut self.phase {
+            session.release_snapshot();
+        }
+    }
+
+    fn wake(&mut self) {
+        self.refresh_metadata();
+    }
+
+    fn set_idle(&mut self, status: Option<&ConnectionStatus>) {
+        let new = status.map(|it| Box::new((it.session.protocol.clone(), it.gauges())));
+        if new.is_some() || self.idle_share.is_some() {
+            self.cx.connections.set_idle(self.id(), self.idle_share.as_deref(), new.as_deref());
+            self.idle_share = new;
+        }
+    }
+
     fn dropped_unroutable(&self, channel: ChannelId) -> u64 {
         self.meters.dropped_unroutable(channel)
     }
@@ -625,6 +646,7 @@ impl ClientSession for Gateway {
 
 impl Drop for Gateway {
     fn drop(&mut self) {
+        self.wake();
         self.consumers.cancel_all_replies();
         self.flush();
         self.outbox.post_paced(usize::MAX);
@@ -633,7 +655,8 @@ impl Drop for Gateway {
         }
         if self.kind != Kind::Admin {
             self.meters.on_connection_closed(&self.cx);
-            self.cx.connections.remove(self.record.id);
+            self.set_idle(None);
+            self.cx.connections.remove(&self.record);
         }
         self.keep_will();
     }

@@ -7,7 +7,7 @@
 //!
 //! A connection can close in any phase. The gateway of a management request starts as `Open`.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use auth::Principal;
 use client_api::request::Error;
@@ -123,6 +123,14 @@ impl VhostSession {
         check: impl Fn(Option<&Access>) -> Result<T, Error>,
     ) -> Result<T, Error> {
         self.principal.authorize(&self.access, |access| check(Some(access))).await
+    }
+
+    /// Holds an empty snapshot until the next refresh. An old one keeps alive whatever has changed since,
+    /// which for each of many idle clients would be more than its other memory.
+    pub(crate) fn release_snapshot(&mut self) {
+        static EMPTY: LazyLock<(Arc<State>, Arc<VhostRoutes>)> =
+            LazyLock::new(|| (Arc::new(State::new()), Arc::default()));
+        (self.state, self.routes) = EMPTY.clone();
     }
 
     /// Switches to a newer metadata snapshot.

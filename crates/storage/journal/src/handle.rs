@@ -23,6 +23,11 @@ pub trait JournalHandle: Send + Sync + 'static {
     /// Submits operations in order; see [`Journal::submit`]. Never blocks.
     fn submit(&self, ops: Vec<Op>) -> Lsn;
 
+    /// Submits operations that no client waits for; see [`Journal::submit_deferred`].
+    fn submit_deferred(&self, ops: Vec<Op>) -> Lsn {
+        self.submit(ops)
+    }
+
     /// Reads payloads of durable records; see [`Journal::read`]. May block on the disk.
     fn read(&self, keyspace: KeyspaceId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>);
 
@@ -84,6 +89,10 @@ impl JournalHandle for Journal {
 
     fn submit(&self, ops: Vec<Op>) -> Lsn {
         Journal::submit(self, ops)
+    }
+
+    fn submit_deferred(&self, ops: Vec<Op>) -> Lsn {
+        Journal::submit_deferred(self, ops)
     }
 
     fn read(&self, keyspace: KeyspaceId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {

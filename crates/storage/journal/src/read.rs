@@ -131,22 +131,27 @@ pub(crate) fn read_parts(
 ) -> Vec<Option<Vec<Bytes>>> {
     let seqs: Vec<Seq> = requests.iter().map(|(seq, _)| *seq).collect();
     let located = locate(index, keyspace, &seqs, stats);
-    let mut read_part = |record: &LocatedRecord, part: u32| {
-        let LocatedRecord { row, seed, file } = record;
+    let read_record = |(record, (_, parts)): (Result<LocatedRecord, _>, &(Seq, Vec<u32>))| {
+        let record = record.ok()?;
+        let LocatedRecord { row, seed, file } = &record;
         let description =
             |part: u32| record.start() + (row.header_len() + part as usize * PART_LEN) as u64;
-        let mut read = |start, len: u64| {
-            read_range(&**file, start, start + len, stats).ok().filter(|it| it.len() as u64 == len)
+        let mut read = |start, end: u64| {
+            let bytes = read_range(&**file, start, end, stats).ok();
+            bytes.filter(|it| it.len() as u64 == end - start)
         };
-        (part < row.parts).then_some(())?;
-        let (range, crc) = decode_part(&read(description(part), PART_LEN as u64)?);
-        (!range.is_empty() && range.end <= row.payload_len).then_some(())?;
-        let bytes = read(description(row.parts) + u64::from(range.start), range.len() as u64)?;
-        (checksum(*seed, &bytes) == crc).then_some(bytes)
-    };
-    let read_record = |(record, (_, parts)): (Result<_, _>, &(Seq, Vec<u32>))| {
-        let record = record.ok()?;
-        parts.iter().map(|part| read_part(&record, *part)).collect()
+        let (first, last) = (*parts.iter().min()?, *parts.iter().max()?);
+        (last < row.parts).then_some(())?;
+        let descriptions = read(description(first), description(last + 1))?;
+        let read_part = |part: &u32| {
+            let at = (part - first) as usize * PART_LEN;
+            let (range, crc) = decode_part(&descriptions[at..at + PART_LEN]);
+            (!range.is_empty() && range.end <= row.payload_len).then_some(())?;
+            let [start, end] =
+                [range.start, range.end].map(|at| description(row.parts) + u64::from(at));
+            read(start, end).filter(|bytes| checksum(*seed, bytes) == crc)
+        };
+        parts.iter().map(read_part).collect()
     };
     located.into_iter().zip(requests).map(read_record).collect()
 }

@@ -1,11 +1,12 @@
 //! `/connections`, `/channels` and `/consumers`.
 
+use std::collections::BTreeMap;
+
 use admin_api::body::statistics::{MessageStats, Statistics as _, Traffic};
-use admin_api::body::with_fields;
 use admin_api::cluster_stats::ClusterStats;
 use admin_api::request::{CloseConnection, NodesExt as _};
 use admin_api::response;
-use admin_api::stats_query::StatsQuery;
+use admin_api::stats_query::{ClientDetail, StatsQuery};
 use admin_api::view::connection::{ChannelInfo, ConnectionInfo, TlsInfo};
 use admin_api::view::consumer::ConsumerInfo;
 use futures_util::future::join_all;
@@ -19,6 +20,7 @@ use super::replicas::resolve_node;
 use super::router::{Route, handler};
 use crate::history::readings::Object;
 use crate::http::error::{ApiError, ApiResult};
+use crate::http::object::{Joined, ListItem as _};
 use crate::http::range::RangeParams;
 use crate::http::response::ApiResponse;
 use crate::http::{list, table};
@@ -210,11 +212,8 @@ async fn list(cx: RequestContext) -> ApiResult {
     if let Some(vhost) = vhost {
         cx.require_vhost_visible(vhost)?;
     }
-    let mut connections = cx.cluster_stats(StatsQuery::CONNECTIONS).await.connections;
-    connections.retain(|connection| {
-        cx.can_view_object(connection) && vhost.is_none_or(|name| connection.vhost == name)
-    });
-    respond_with_connections(&cx, &connections)
+    let is_listed = |it: &ConnectionInfo| vhost.is_none_or(|name| it.vhost == name);
+    list_connections(&cx, cx.visible_connections(), is_listed).await
 }
 
 /// Lists the connections of a user.
@@ -223,9 +222,8 @@ async fn list(cx: RequestContext) -> ApiResult {
 async fn list_for_user(cx: RequestContext) -> ApiResult {
     let [user] = cx.params();
     cx.require_owner_or_monitor(user == cx.username())?;
-    let mut connections = cx.cluster_stats(StatsQuery::CONNECTIONS).await.connections;
-    connections.retain(|connection| connection.user == user && cx.can_view_object(connection));
-    respond_with_connections(&cx, &connections)
+    let query = StatsQuery { only_user: Some(user.to_owned()), ..StatsQuery::CONNECTIONS };
+    list_connections(&cx, query, |connection| connection.user == user).await
 }
 
 /// Returns a connection.
@@ -233,7 +231,7 @@ async fn list_for_user(cx: RequestContext) -> ApiResult {
     responses((status = 200, body = Connection<'_>)))]
 async fn get(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
-    let connection = find(&cx, name).await?;
+    let (connection, _) = find(&cx, name).await?;
     let item = Connection::new(&connection, connection.tls.as_ref(), &cx.rates);
     HistoryWriter::new(&cx)?.respond_one(item, &[Object::Connection(connection.id)])
 }
@@ -243,7 +241,8 @@ async fn get(cx: RequestContext) -> ApiResult {
     responses((status = 204)))]
 async fn close(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
-    let stats = cx.cluster_stats(StatsQuery::CONNECTIONS).await;
+    let query = StatsQuery { client_detail: ClientDetail::Names, ..StatsQuery::connection(name) };
+    let stats = cx.cluster_stats(query).await;
     if stats.connections.iter().all(|connection| connection.name != name) {
         require_all_reported(&cx, &stats)?;
     }
@@ -279,7 +278,8 @@ async fn close_all(
     cx: &RequestContext,
     is_selected: impl Fn(&ConnectionInfo) -> bool,
 ) -> ApiResult {
-    let stats = cx.cluster_stats(StatsQuery::CONNECTIONS).await;
+    let query = StatsQuery { client_detail: ClientDetail::Names, ..cx.visible_connections() };
+    let stats = cx.cluster_stats(query).await;
     let mut requests = Vec::new();
     for connection in &stats.connections {
         if is_selected(connection) {
@@ -310,9 +310,7 @@ fn require_all_reported(cx: &RequestContext, stats: &ClusterStats) -> ApiResult<
     responses((status = 200, body = Vec<Channel<'_>>)))]
 async fn list_connection_channels(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
-    let connection = find(&cx, name).await?;
-    let mut channels = cx.cluster_stats(StatsQuery::CHANNELS).await.channels;
-    channels.retain(|channel| channel.connection == connection.id);
+    let (_, channels) = find(&cx, name).await?;
     respond_with_channels(&cx, &channels)
 }
 
@@ -324,7 +322,8 @@ async fn list_channels(cx: RequestContext) -> ApiResult {
     if let Some(vhost) = vhost {
         cx.require_vhost_visible(vhost)?;
     }
-    let mut channels = cx.cluster_stats(StatsQuery::CHANNELS).await.channels;
+    let query = StatsQuery { channels: true, ..cx.visible_connections() };
+    let mut channels = cx.cluster_stats(query).await.channels;
     channels.retain(|channel| {
         cx.can_view_object(channel) && vhost.is_none_or(|name| channel.vhost == name)
     });
@@ -336,7 +335,8 @@ async fn list_channels(cx: RequestContext) -> ApiResult {
     responses((status = 200, body = Channel<'_>)))]
 async fn get_channel(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
-    let clients = cx.cluster_stats(StatsQuery::CHANNELS).await;
+    let connection = name.rsplit_once(" (").map_or(name, |(connection, _)| connection);
+    let clients = cx.cluster_stats(StatsQuery::connection(connection)).await;
     let found = clients.channels.iter().find(|channel| channel.name() == name).cloned();
     let channel = &found.ok_or_else(|| missing(&cx, &clients, ApiError::not_found()))?;
     drop(clients);
@@ -347,7 +347,7 @@ async fn get_channel(cx: RequestContext) -> ApiResult {
     });
     let consumer_details = Some(channel_consumers.map(Consumer::new).collect());
     let item = Channel { consumer_details, ..Channel::new(channel, &cx.rates) };
-    let item = with_fields(item, json!({"publishes": [], "deliveries": []}));
+    let item = Joined(item, json!({"publishes": [], "deliveries": []}));
     let object = Object::Channel(channel.connection, channel.number);
     HistoryWriter::new(&cx)?.respond_one(item, &[object])
 }
@@ -376,12 +376,31 @@ fn consumers_query(cx: &RequestContext, vhost: Option<&str>) -> StatsQuery {
     StatsQuery { only_queues, consumers: true, head_timestamps: false, ..StatsQuery::QUEUES }
 }
 
-fn respond_with_connections(cx: &RequestContext, items: &[ConnectionInfo]) -> ApiResult {
-    HistoryWriter::new(cx)?.respond(
-        items,
-        |connection| Connection::new(connection, connection.tls.as_ref(), &cx.rates),
-        |connection| Object::Connection(connection.id),
-    )
+/// A page that is selected by name wakes only the connections on it.
+async fn list_connections(
+    cx: &RequestContext,
+    query: StatsQuery,
+    is_listed: impl Fn(&ConnectionInfo) -> bool,
+) -> ApiResult {
+    let mut history = HistoryWriter::new(cx)?;
+    let is_by_name = list::is_page_by_name(&cx.query);
+    let client_detail = if is_by_name { ClientDetail::Names } else { ClientDetail::Full };
+    let all = cx.cluster_stats(StatsQuery { client_detail, ..query }).await.connections;
+    let describe = |it| Connection::new(it, Option::as_ref(&it.tls), &cx.rates);
+    let listed = all.iter().filter(|it| cx.can_view_object(*it) && is_listed(it));
+    let (mut page, envelope) =
+        list::select(listed, &cx.query, |it, columns| describe(*it).select(columns), |_| 0)?;
+    let detailed;
+    if is_by_name {
+        let only_connections = Some(page.iter().map(|it| it.name.clone()).collect());
+        let query = StatsQuery { only_connections, ..StatsQuery::CONNECTIONS };
+        detailed = cx.cluster_stats(query).await.connections;
+        let by_id: BTreeMap<_, _> = detailed.iter().map(|it| (it.id, it)).collect();
+        page = page.into_iter().filter_map(|it| by_id.get(&it.id).copied()).collect();
+    }
+    let items =
+        page.into_iter().map(|it| history.extended(describe(it), Object::Connection(it.id)));
+    envelope.respond(items)
 }
 
 fn respond_with_channels(cx: &RequestContext, items: &[ChannelInfo]) -> ApiResult {
@@ -401,8 +420,15 @@ async fn close_on_its_node(cx: &RequestContext, connection: &ConnectionInfo) -> 
     Ok(())
 }
 
-pub(super) async fn find(cx: &RequestContext, name: &str) -> ApiResult<ConnectionInfo> {
-    find_in(cx, &cx.cluster_stats(StatsQuery::CONNECTIONS).await, name)
+/// Returns a connection and its channels.
+pub(super) async fn find(
+    cx: &RequestContext,
+    name: &str,
+) -> ApiResult<(ConnectionInfo, Vec<ChannelInfo>)> {
+    let mut stats = cx.cluster_stats(StatsQuery::connection(name)).await;
+    let connection = find_in(cx, &stats, name)?;
+    stats.channels.retain(|channel| channel.connection == connection.id);
+    Ok((connection, stats.channels))
 }
 
 fn find_in(cx: &RequestContext, stats: &ClusterStats, name: &str) -> ApiResult<ConnectionInfo> {

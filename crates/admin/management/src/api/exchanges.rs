@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use admin_api::body::statistics::{ExchangeStats, Statistics as _};
-use admin_api::body::with_fields;
 use admin_api::cluster_stats::{self, QueueInfoMap};
 use admin_api::response;
 use admin_api::stats_query::StatsQuery;
@@ -23,6 +22,7 @@ use super::loss::Removal;
 use super::router::{Route, handler};
 use crate::history::readings::Object;
 use crate::http::error::{ApiError, ApiResult};
+use crate::http::object::Joined;
 use crate::http::range::RangeParams;
 use crate::http::response::ApiResponse;
 use crate::http::{self, list, table};
@@ -121,7 +121,7 @@ async fn get(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     let exchange = find(&cx, vhost, name)?;
     let item = CollectedStats::fetch(&cx, &[exchange]).await.describe(&cx, exchange);
-    let item = with_fields(item, json!({"incoming": [], "outgoing": []}));
+    let item = Joined(item, json!({"incoming": [], "outgoing": []}));
     HistoryWriter::new(&cx)?.respond_one(item, &[history_object(&cx, exchange)])
 }
 

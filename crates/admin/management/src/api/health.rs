@@ -26,7 +26,6 @@ use super::context::{Api, RequestContext};
 use super::router::{Route, handler};
 use crate::clock::now_ms;
 use crate::http::error::{ApiError, ApiResult};
-use crate::http::object::ListItem as _;
 use crate::http::response::ApiResponse;
 use crate::journals::{JournalInfo, JournalMember};
 use crate::problems::rules::{active_alarms, has_lost_member};
@@ -446,7 +445,7 @@ fn outcome(is_ok: bool, failure: &str) -> HealthCheck {
 fn respond(check: HealthCheck) -> ApiResponse {
     let is_ok = check.status == HealthStatus::Ok;
     let status = if is_ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    ApiResponse::Status(status, check.into_value())
+    ApiResponse::Status(status, serde_json::to_value(check).unwrap_or_default())
 }
 
 fn check_alarms(stats: &NodeStats, others: &[RemoteNodeStatus], reason: &str) -> ApiResponse {

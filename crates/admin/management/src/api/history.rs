@@ -16,13 +16,14 @@ use admin_api::view::report::{NodeReport, QueueReport};
 use metadata::state::State;
 use model::counters::MessageCounters;
 use model::id::{NodeId, QueueId};
-use serde_json::Value;
+use serde::Serialize;
+use serde_json::{Value, json};
 
 use super::context::RequestContext;
 use crate::history::Range;
 use crate::history::readings::{Field, Object, Readings, Source};
 use crate::http::error::{ApiError, ApiResult};
-use crate::http::object::{JsonText, ListItem};
+use crate::http::object::ListItem as _;
 use crate::http::uri::Query;
 use crate::http::{list, range};
 use crate::sampler::Rates;
@@ -126,6 +127,14 @@ fn message_values(counters: &MessageCounters) -> impl Iterator<Item = (Field, u6
     publishes.chain(values::<DeliveryStats>(counters)).chain(values::<DiskStats>(counters))
 }
 
+/// An object of a response.
+#[derive(Serialize)]
+#[serde(untagged)]
+pub(super) enum Item<T> {
+    Plain(T),
+    Extended(Value),
+}
+
 /// Adds the history that a request asks for to the objects in its response.
 pub(super) struct HistoryWriter<'a> {
     rates: &'a Rates,
@@ -156,32 +165,34 @@ impl<'a> HistoryWriter<'a> {
     }
 
     /// Like [`list::respond_one`], with the history of the sum of `objects`.
-    pub(super) fn respond_one(mut self, item: impl ListItem, objects: &[Object]) -> ApiResult {
-        let mut item = item.into_value();
-        self.extend(&mut item, objects)?;
-        Ok(list::respond_one(item, self.query))
+    pub(super) fn respond_one(mut self, item: impl Serialize, objects: &[Object]) -> ApiResult {
+        Ok(list::respond_one(self.with_history(item, objects)?, self.query))
     }
 
     /// Like [`list::respond`], with the history of the items on the page.
-    pub(super) fn respond<T: Copy, B: ListItem>(
+    pub(super) fn respond<T: Copy, B: Serialize>(
         mut self,
         items: impl IntoIterator<Item = T>,
         to_body: impl Fn(T) -> B,
         object: impl Fn(T) -> Object,
     ) -> ApiResult {
-        let to_value = |item: &T| to_body(*item).into_value();
-        let (items, envelope) = list::select(items, self.query, to_value, |_| 0)?;
-        envelope.respond(items.into_iter().map(|item| self.serialize(to_body(item), object(item))))
+        let (items, envelope) =
+            list::select(items, self.query, |item, by| to_body(*item).select(by), |_| 0)?;
+        envelope.respond(items.into_iter().map(|item| self.extended(to_body(item), object(item))))
     }
 
-    /// Serializes an item of a listing with the history of `object`.
-    pub(super) fn serialize(&mut self, item: impl ListItem, object: Object) -> ApiResult<JsonText> {
+    /// Gives an item of a listing the history of `object`.
+    pub(super) fn extended<T: Serialize>(&mut self, item: T, object: Object) -> ApiResult<Item<T>> {
+        self.with_history(item, &[object])
+    }
+
+    fn with_history<T: Serialize>(&mut self, item: T, objects: &[Object]) -> ApiResult<Item<T>> {
         if !self.is_requested() {
-            return Ok(JsonText::new(item));
+            return Ok(Item::Plain(item));
         }
-        let mut item = item.into_value();
-        self.extend(&mut item, &[object])?;
-        Ok(JsonText::new(item))
+        let mut item = json!(item);
+        self.extend(&mut item, objects)?;
+        Ok(Item::Extended(item))
     }
 
     /// Extends the `*_details` objects in `item`. Fails with 400 if the response gets too large.

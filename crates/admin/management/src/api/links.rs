@@ -1,7 +1,6 @@
 //! `/connections/NAME/sessions`: the sessions and links of an AMQP 1.0 connection.
 
 use admin_api::response;
-use admin_api::stats_query::StatsQuery;
 use admin_api::view::connection::{ChannelInfo, LinkStatus};
 
 use super::access::Access;
@@ -51,8 +50,7 @@ fn links(info: &ChannelInfo, is_sender: bool) -> Vec<Link<'_>> {
     responses((status = 200, body = Vec<LinkSession<'_>>)))]
 async fn list(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
-    let connection = connections::find(&cx, name).await?;
-    let mut channels = cx.cluster_stats(StatsQuery::CHANNELS).await.channels;
-    channels.retain(|it| it.connection == connection.id && connection.protocol.ends_with("1-0"));
+    let (connection, mut channels) = connections::find(&cx, name).await?;
+    channels.retain(|_| connection.protocol.ends_with("1-0"));
     Ok(ApiResponse::json(&channels.iter().map(LinkSession::new).collect::<Vec<_>>()))
 }

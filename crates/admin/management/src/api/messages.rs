@@ -13,7 +13,6 @@ use message::properties::MessageExt as _;
 use metadata::refusal::Refusal;
 use model::message::Message;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 use utoipa::ToSchema;
 
 use super::access::Access;
@@ -270,7 +269,7 @@ fn encode_message(
         };
         let (chunk, remainder) = rest.split_at(rest.floor_char_boundary(PAYLOAD_CHUNK_BYTES));
         *rest = remainder;
-        let quoted = json!(chunk).to_string();
+        let quoted = serde_json::to_string(chunk).ok()?;
         quoted.get(1..quoted.len() - 1).filter(|inner| !inner.is_empty()).map(str::to_owned)
     });
     once(prefix).chain(payload).chain(once("\"}".to_owned()))
@@ -278,6 +277,8 @@ fn encode_message(
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use serde_json::Value;
 
     use super::*;

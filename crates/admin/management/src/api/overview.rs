@@ -2,12 +2,12 @@
 
 use admin_api::body::cluster::{Capability, Listener, ObjectTotals, Overview, Versions};
 use admin_api::body::statistics::{Churn, MessageStats, QueueTotals, Statistics as _};
-use admin_api::body::with_fields;
 use admin_api::version;
 use admin_api::view::node::NodeStats;
 use admin_api::view::queue::QueueDepth;
 use chrono::{DateTime, SecondsFormat, Utc};
 use model::counters::{ChurnCounters, MessageCounters};
+use model::gauges::ClientGauges;
 use serde_json::json;
 
 use super::access::Access;
@@ -20,6 +20,7 @@ use crate::history::RETENTION;
 use crate::history::readings::Object;
 use crate::http::error::ApiResult;
 use crate::http::list;
+use crate::http::object::Joined;
 use crate::http::range::RangeParams;
 use crate::http::response::ApiResponse;
 
@@ -40,10 +41,14 @@ async fn get(cx: RequestContext) -> ApiResult {
     let node = cx.node.stats();
     let vhosts = cx.monitored_vhosts();
     let (cluster_stats, queue_sums) = cx.cluster_totals().await;
-    let visible = cluster_stats.connections.iter().filter(|&it| cx.can_view_object(it));
-    let connections = visible.clone().count();
-    let channels = visible.clone().map(|connection| connection.channels as usize).sum();
-    let consumers = visible.map(|connection| connection.consumers).sum();
+    let mut clients = cluster_stats.client_gauges;
+    if !is_monitor {
+        clients = ClientGauges::default();
+        let own = cluster_stats.connections.iter().filter(|&it| cx.owns(it));
+        own.for_each(|connection| clients += connection.gauges());
+    }
+    let [connections, channels] =
+        [clients.connections, clients.channels].map(|it| it.try_into().unwrap_or(usize::MAX));
     let queues: usize = vhosts.iter().map(|vhost| cx.state.listed_queue_count(&vhost.name)).sum();
     let exchanges: usize = vhosts.iter().map(|vhost| cx.state.exchanges(&vhost.name).count()).sum();
     let mut churn_totals = ChurnCounters::default();
@@ -65,14 +70,14 @@ async fn get(cx: RequestContext) -> ApiResult {
         Some(if is_monitor {
             VhostTotals::sampled_for_cluster(sample)
         } else {
-            VhostTotals::sampled_for_vhosts(&cx, &vhosts, sample)
+            VhostTotals::sampled_for_vhosts(&vhosts, sample)
         })
     });
     let node_stats: Vec<&NodeStats> =
         cluster_stats.nodes.values().filter_map(|info| info.stats.as_ref()).collect();
     let listeners = nodes::all_listeners(&node_stats).map(|(on, it)| Listener::new(&on.name, it));
     let tags = cx.state.global_parameter("cluster_tags").and_then(|tags| tags.value.as_object());
-    let consumers = is_monitor.then_some(consumers);
+    let consumers = is_monitor.then_some(clients.consumers);
     let overview = Overview {
         exchange_types: Capability::exchange_types(&node),
         cluster_name: node.cluster_name,
@@ -97,7 +102,7 @@ async fn get(cx: RequestContext) -> ApiResult {
     if is_monitor {
         constants["contexts"] = nodes::contexts_to_json(&node_stats, &cx.config.path_prefix, true);
     }
-    let item = with_fields(overview, constants);
+    let item = Joined(overview, constants);
     let objects: Vec<Object> = if is_monitor {
         vec![Object::Cluster]
     } else {

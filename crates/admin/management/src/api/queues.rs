@@ -6,7 +6,6 @@ pub(super) mod settings;
 use std::sync::Arc;
 
 use admin_api::WARNING;
-use admin_api::body::with_fields;
 use admin_api::stats_query::StatsQuery;
 use amq_protocol_types::AMQPValue;
 use axum::response::{IntoResponse as _, Response};
@@ -27,6 +26,7 @@ use super::loss::Removal;
 use super::router::{Route, handler};
 use crate::history::readings::Object;
 use crate::http::error::{ApiError, ApiResult};
+use crate::http::object::{Joined, ListItem as _};
 use crate::http::range::RangeParams;
 use crate::http::response::ApiResponse;
 use crate::http::{self, list, table};
@@ -115,11 +115,12 @@ async fn list(cx: RequestContext) -> ApiResult {
             cx.memory.admit(builder.cluster_stats.queues.values().len() * STATS_BYTES).await?;
         return Ok(list::respond_streaming(builder.stream_rows(queues), memory));
     }
-    let to_value = |queue: &&Arc<Queue>| json!(builder.row(queue));
-    let (queues, envelope) =
-        page.map_or_else(|| list::select(queues, &cx.query, to_value, |_| 0), Ok)?;
+    let (queues, envelope) = page.map_or_else(
+        || list::select(queues, &cx.query, |it, by| builder.row(it).select(by), |_| 0),
+        Ok,
+    )?;
     let rows = queues.into_iter().filter_map(|queue| Some((builder.row(queue)?, queue.id)));
-    envelope.respond(rows.map(|(row, id)| history.serialize(row, Object::Queue(id))))
+    envelope.respond(rows.map(|(row, id)| history.extended(row, Object::Queue(id))))
 }
 
 async fn row_builder(cx: &RequestContext, query: StatsQuery, with_stats: bool) -> RowBuilder {
@@ -141,7 +142,7 @@ async fn get(cx: RequestContext) -> ApiResult {
     let builder = row_builder(&cx, StatsQuery::queue(queue.id), true).await;
     let mut item = builder.row(queue).ok_or_else(ApiError::not_found)?;
     item.details = builder.cluster_stats.queues.get(&queue.id).map(Details::new);
-    let item = with_fields(item, json!({"incoming": [], "deliveries": []}));
+    let item = Joined(item, json!({"incoming": [], "deliveries": []}));
     HistoryWriter::new(&cx)?.respond_one(item, &[Object::Queue(queue.id)])
 }
 

@@ -8,7 +8,8 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use admin_api::cluster_stats::{self, ClusterStats};
-use admin_api::stats_query::StatsQuery;
+use admin_api::stats_query::{ClientDetail, StatsQuery};
+use admin_api::view::queue::QueueDepth;
 use admin_api::view::report::{NodeReport, QueueSum};
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
@@ -47,18 +48,34 @@ impl RequestContext {
         cluster_stats::merge(&state, &names, &query, reports)
     }
 
-    /// Collects the nodes, the connections and sums of the queues, which are much cheaper than
-    /// individual queues. A virtual host can have several sums.
+    /// A query that includes all connections which the user may view.
+    pub(super) fn visible_connections(&self) -> StatsQuery {
+        let only_user = (!self.user.is_monitor()).then(|| self.username().to_owned());
+        StatsQuery { only_user, ..StatsQuery::CONNECTIONS }
+    }
+
+    /// Collects the nodes and sums of the queues, of which a virtual host can have several. A monitor
+    /// gets sums of the connections too.
     pub(super) async fn cluster_totals(&self) -> (ClusterStats, Vec<QueueSum>) {
-        let query = StatsQuery { queue_sums: true, nodes: true, ..StatsQuery::CONNECTIONS };
+        let client_detail =
+            if self.user.is_monitor() { ClientDetail::Sums } else { ClientDetail::Full };
+        let query = StatsQuery {
+            queue_sums: true,
+            nodes: true,
+            client_detail,
+            ..self.visible_connections()
+        };
         let reports = self.collect_reports(query.clone()).await;
         let state = self.node.state();
         let sums = if let Some(sums) = cluster_stats::reported_queue_sums(&state, &reports) {
             sums
         } else {
             let query = StatsQuery { head_timestamps: false, ..StatsQuery::QUEUES };
-            let queues = self.cluster_stats(query).await.queues.into_iter();
-            cluster_stats::sum_queues(&state, queues.map(|(id, queue)| (id, queue.stats)))
+            let queues = self.cluster_stats(query).await.queues;
+            let all = queues
+                .iter()
+                .map(|(id, it)| (*id, &it.stats.counters, QueueDepth::from_stats(&it.stats)));
+            cluster_stats::sum_queues(&state, all)
         };
         (cluster_stats::merge(&state, &self.node.node_names(), &query, reports), sums)
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use admin_api::request::Unacknowledged;
-use admin_api::stats_query::StatsQuery;
+use admin_api::stats_query::{ClientDetail, StatsQuery};
 use admin_api::view::connection::ConnectionInfo;
 use model::unacknowledged::{Holder, UnacknowledgedQuery};
 use serde::{Deserialize, Serialize};
@@ -123,7 +123,8 @@ async fn list(cx: RequestContext) -> ApiResult {
 
 /// The connections that the user may view, by ID.
 pub(super) async fn visible_connections(cx: &RequestContext) -> BTreeMap<u64, ConnectionInfo> {
-    let all = cx.cluster_stats(StatsQuery::CONNECTIONS).await.connections;
+    let query = StatsQuery { client_detail: ClientDetail::Names, ..cx.visible_connections() };
+    let all = cx.cluster_stats(query).await.connections;
     let visible = all.into_iter().filter(|connection| cx.can_view_object(connection));
     visible.map(|connection| (connection.id.0, connection)).collect()
 }

@@ -235,17 +235,11 @@ impl VhostTotals {
     }
 
     /// The sums over the clients and queues of these virtual hosts in a sample.
-    pub(super) fn sampled_for_vhosts(
-        cx: &RequestContext,
-        vhosts: &[&Vhost],
-        sample: &Sample,
-    ) -> Self {
+    pub(super) fn sampled_for_vhosts(vhosts: &[&Vhost], sample: &Sample) -> Self {
         let mut total = Self::default();
         total.add_clients(&sample.nodes, vhosts);
-        for queue in vhosts.iter().flat_map(|vhost| cx.state.queues(&vhost.name)) {
-            if let Some((counters, depth)) = sample.queues.get(&queue.id) {
-                total.add_queue(counters, *depth);
-            }
+        for sum in vhosts.iter().filter_map(|vhost| sample.vhosts.get(&*vhost.name)) {
+            total.add_queue(&sum.counters, QueueDepth::from_sum(sum));
         }
         total
     }
@@ -281,7 +275,6 @@ fn describe<'a>(
     totals: &BTreeMap<String, VhostTotals>,
     nodes: &'a [String],
 ) -> VhostBody<'a> {
-    let samples =
-        cx.rates.map(|sample| Some(VhostTotals::sampled_for_vhosts(cx, &[vhost], sample)));
+    let samples = cx.rates.map(|sample| Some(VhostTotals::sampled_for_vhosts(&[vhost], sample)));
     VhostBody::new(vhost, nodes, &totals.get(&*vhost.name).copied().unwrap_or_default(), &samples)
 }

@@ -5,14 +5,14 @@
 //! ```
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
 
 use admin_api::response;
 use axum::http::StatusCode;
 use metadata::pattern::{Matcher, escape};
 use runtime::memory::Reservation;
-use serde_json::{Map, Value};
+use serde_json::Value;
 
+use super::columns::Columns;
 use super::error::{ApiError, ApiResult};
 use super::object::{JsonText, ListItem, append_fields};
 use super::reserved::{self, check_size};
@@ -76,8 +76,6 @@ const MAX_FILTER_FIELDS: usize = 16;
 const MAX_SEARCHED_BYTES: usize = 1024;
 const MIN_STRING_COST: usize = 16;
 const DEFAULT_FILTER_FIELDS: &str = "name,user_provided_name";
-/// A longer column path selects the whole value at this depth.
-const MAX_COLUMN_DEPTH: usize = 16;
 
 /// Builds a listing as specified by `query`. Without `sort`, the order of `items` is preserved.
 ///
@@ -89,11 +87,12 @@ pub fn respond<T: ListItem>(items: impl IntoIterator<Item = T>, query: &Query) -
         return envelope.respond(items.into_iter().map(Ok));
     }
     let items = items.into_iter().map(JsonText::new);
-    let (items, envelope) = select(items, query, JsonText::parse, JsonText::size)?;
+    let (items, envelope) = select(items, query, JsonText::select, JsonText::size)?;
     envelope.respond(items.into_iter().map(Ok))
 }
 
-/// Filters, sorts and paginates `items`. Calls `to_value` only if `query` inspects their fields.
+/// Filters, sorts and paginates `items`. Calls `to_value` only if `query` inspects their fields,
+/// with the columns that it needs.
 /// `size` returns the bytes that an item occupies.
 ///
 /// # Errors
@@ -101,7 +100,7 @@ pub fn respond<T: ListItem>(items: impl IntoIterator<Item = T>, query: &Query) -
 pub fn select<T>(
     items: impl IntoIterator<Item = T>,
     query: &Query,
-    to_value: impl Fn(&T) -> Value,
+    to_value: impl Fn(&T, &Columns<'_>) -> Value,
     size: impl Fn(&T) -> usize,
 ) -> ApiResult<(Vec<T>, Envelope<'_>)> {
     let page = Page::from_query(query)?;
@@ -110,12 +109,17 @@ pub fn select<T>(
     let fields = query.get("filter_fields").unwrap_or(DEFAULT_FILTER_FIELDS).split(',');
     let fields: Vec<Vec<&str>> =
         fields.take(MAX_FILTER_FIELDS).map(|path| path.split('.').collect()).collect();
+    let inspected = Columns::new(fields.iter().filter(|_| pattern.is_some()).chain(&sort).cloned());
     let known_page = page.filter(|_| is_in_given_order(query));
     let (mut total_count, mut bytes) = (0, 0);
     let (mut rows, mut kept) = (Vec::new(), Vec::new());
     for item in items {
         total_count += 1;
-        let value = if pattern.is_some() || sort.is_some() { to_value(&item) } else { Value::Null };
+        let value = if pattern.is_some() || sort.is_some() {
+            to_value(&item, &inspected)
+        } else {
+            Value::Null
+        };
         let is_match = |pattern| {
             let mut budget = MAX_SEARCHED_BYTES;
             fields.iter().any(|path| contains(value_at(&value, path), pattern, &mut budget))
@@ -200,7 +204,7 @@ impl Envelope<'_> {
             }
             item_count += 1;
             if let Some(columns) = &columns {
-                columns.project(item?.into_value()).write_json(&mut text);
+                item?.select(columns).write_json(&mut text);
             } else {
                 item?.write_json(&mut text);
             }
@@ -251,7 +255,12 @@ pub fn respond_streaming(stream: JsonArrayStream, memory: Reservation) -> ApiRes
 
 /// Responds with a single object, reduced to the requested columns.
 pub fn respond_one(item: impl ListItem, query: &Query) -> ApiResponse {
-    ApiResponse::json(&select_columns(item.into_value(), query))
+    let mut text = Vec::new();
+    match Columns::from_query(query) {
+        Some(columns) => item.select(&columns).write_json(&mut text),
+        None => item.write_json(&mut text),
+    }
+    ApiResponse::RawJson(text)
 }
 
 /// Pagination parameters. Page numbers start at 1.
@@ -359,58 +368,6 @@ fn compare_values(a: &Value, b: &Value) -> Ordering {
     }
 }
 
-/// Keeps only the fields in the `columns` parameter, if it is given.
-fn select_columns(item: Value, query: &Query) -> Value {
-    match Columns::from_query(query) {
-        Some(columns) => columns.project(item),
-        None => item,
-    }
-}
-
-/// The dotted paths of the `columns` parameter as a tree, so that the cost per item does not depend
-/// on their number.
-#[derive(Debug, Default)]
-struct Columns<'q> {
-    /// A path ends here.
-    is_whole: bool,
-    fields: BTreeMap<&'q str, Columns<'q>>,
-}
-
-impl<'q> Columns<'q> {
-    fn from_query(query: &'q Query) -> Option<Self> {
-        let mut root = Self::default();
-        for path in query.get("columns").filter(|columns| !columns.is_empty())?.split(',') {
-            let keys = path.split('.').take(MAX_COLUMN_DEPTH);
-            keys.fold(&mut root, |node, key| node.fields.entry(key).or_default()).is_whole = true;
-        }
-        Some(root)
-    }
-
-    /// Keeps only the selected fields. Arrays are projected element by element.
-    fn project(&self, value: Value) -> Value {
-        let object = match value {
-            Value::Array(items) => {
-                return items.into_iter().map(|item| self.project(item)).collect();
-            }
-            Value::Object(object) => object,
-            other => return other,
-        };
-        let mut projected = Map::new();
-        for (key, value) in object {
-            let Some(field) = self.fields.get(key.as_str()) else { continue };
-            if field.is_whole {
-                projected.insert(key, value);
-            } else if matches!(value, Value::Object(_) | Value::Array(_)) {
-                let value = field.project(value);
-                if value != Value::Object(Map::new()) {
-                    projected.insert(key, value);
-                }
-            }
-        }
-        Value::Object(projected)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -441,7 +398,7 @@ mod tests {
         assert_eq!(run_query("").as_array().unwrap().len(), 5);
         assert_eq!(run_query("columns=name,stats.a")[0], json!({"name": "q1", "stats": {"a": 1}}));
         let item = json!({"a": [{"b": 1, "c": 2}, {"b": 3}], "d": {"e": 4}, "f": 5});
-        let projected = select_columns(item, &parse_query("columns=a.b,d.x,f.g,g"));
+        let projected = parse_response(&respond_one(item, &parse_query("columns=a.b,d.x,f.g,g")));
         assert_eq!(projected, json!({"a": [{"b": 1}, {"b": 3}]}));
         assert_eq!(run_query("sort=messages")[0]["name"], "q5");
         assert_eq!(run_query("sort=stats.a&sort_reverse=true")[0]["name"], "q5");

@@ -2,8 +2,10 @@
 
 use std::ops::Range;
 
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use serde_json::Value;
+
+use super::columns::Columns;
 
 /// The reason that serialization cannot fail.
 const STRING_KEYS_INVARIANT: &str = "all map keys are strings";
@@ -13,10 +15,8 @@ pub trait ListItem: Sized {
     /// Appends the item to `out` as JSON.
     fn write_json(self, out: &mut Vec<u8>);
 
-    /// Converts the item for filtering, sorting or column selection.
-    fn into_value(self) -> Value {
-        JsonText::new(self).parse()
-    }
+    /// The fields that are to be returned, or by which items are filtered or sorted.
+    fn select(&self, columns: &Columns<'_>) -> Value;
 }
 
 impl<T: Serialize> ListItem for T {
@@ -24,8 +24,25 @@ impl<T: Serialize> ListItem for T {
         serde_json::to_writer(out, &self).expect(STRING_KEYS_INVARIANT);
     }
 
-    fn into_value(self) -> Value {
-        serde_json::to_value(self).expect(STRING_KEYS_INVARIANT)
+    fn select(&self, columns: &Columns<'_>) -> Value {
+        columns.of(self)
+    }
+}
+
+/// Two objects without common keys as one, such as a body and the constants that RabbitMQ's tools require.
+#[derive(Debug)]
+pub struct Joined<A, B>(pub A, pub B);
+
+impl<A: Serialize, B: Serialize> Serialize for Joined<A, B> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        #[derive(Serialize)]
+        struct Flat<A, B> {
+            #[serde(flatten)]
+            first: A,
+            #[serde(flatten)]
+            second: B,
+        }
+        Flat { first: &self.0, second: &self.1 }.serialize(serializer)
     }
 }
 
@@ -44,15 +61,15 @@ impl JsonText {
     pub fn size(&self) -> usize {
         self.0.len()
     }
-
-    pub fn parse(&self) -> Value {
-        serde_json::from_slice(&self.0).expect("items are valid JSON")
-    }
 }
 
 impl ListItem for JsonText {
     fn write_json(self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.0);
+    }
+
+    fn select(&self, columns: &Columns<'_>) -> Value {
+        columns.project(serde_json::from_slice(&self.0).expect("items are valid JSON"))
     }
 }
 

@@ -11,6 +11,7 @@ use model::cancel::CancelReason;
 use model::counters::{GlobalCounters, MessageCounters};
 use model::discards::{DeadLetterSource, DiscardCounters, DiscardReason};
 use model::flow::{FlowAction, FlowReason};
+use model::gauges::QueueGauges;
 
 use super::detailed::{DELIVERY_COUNTERS, age_seconds};
 use super::family::{MetricFamilies, to_f64, to_seconds};
@@ -18,57 +19,21 @@ use super::family::{MetricFamilies, to_f64, to_seconds};
 /// Counters are not split by protocol. Dashboards written for RabbitMQ select this label.
 const PROTOCOL: (&str, &str) = ("protocol", "amqp091");
 
-/// Statistics aggregated over the queues of a node.
-#[derive(Debug, Clone, Default)]
-pub struct QueueSums {
-    /// Summed gauges. Timestamps, state and counters are not set.
-    pub sum: QueueStats,
-    /// Enqueue time of the oldest ready message in any queue other than a stream.
-    pub oldest_ready_ms: Option<u64>,
-    /// Delivery time of the oldest unsettled message in any queue.
-    pub oldest_unsettled_ms: Option<u64>,
-}
-
-impl QueueSums {
-    pub fn add(&mut self, queue: &QueueStats) {
-        let sum = &mut self.sum;
-        sum.ready += queue.ready;
-        sum.unsettled += queue.unsettled;
-        sum.ready_bytes += queue.ready_bytes;
-        sum.unsettled_bytes += queue.unsettled_bytes;
-        sum.delayed += queue.delayed;
-        sum.delayed_bytes += queue.delayed_bytes;
-        sum.dead_letters += queue.dead_letters;
-        sum.dead_letter_bytes += queue.dead_letter_bytes;
-        sum.persistent += queue.persistent;
-        sum.persistent_bytes += queue.persistent_bytes;
-        sum.in_memory += queue.in_memory;
-        sum.in_memory_bytes += queue.in_memory_bytes;
-        sum.consumers += queue.consumers;
-        sum.consumer_capacity += queue.consumer_capacity;
-        sum.memory += queue.memory;
-        let oldest = |a: Option<u64>, b: Option<u64>| [a, b].into_iter().flatten().min();
-        if queue.stream.is_none() {
-            self.oldest_ready_ms = oldest(self.oldest_ready_ms, queue.oldest_ready_ms);
-        }
-        self.oldest_unsettled_ms = oldest(self.oldest_unsettled_ms, queue.oldest_unsettled_ms);
-    }
-}
-
 pub fn write_object_counts(families: &mut MetricFamilies, state: &State, report: &NodeReport) {
-    let connections = report.connections.len() as u64;
-    let consumers = report.queues.iter().map(|queue| queue.stats.consumers).sum();
+    let (clients, queues) = (report.client_gauges(), report.queue_gauges.sums);
     let exchanges = state.vhosts().map(|vhost| state.exchanges(&vhost.name).count() as u64).sum();
-    families.gauge("rabbitmq_connections", "Connections currently open", connections);
+    families.gauge("rabbitmq_connections", "Connections currently open", clients.connections);
     let mut by_protocol = BTreeMap::from([("AMQP 0-9-1", 0.0)]);
+    let idle = report.idle_clients.iter().filter(|(_, sum)| sum.connections > 0);
+    by_protocol.extend(idle.map(|(name, sum)| (name.as_str(), to_f64(sum.connections))));
     for connection in &report.connections {
         *by_protocol.entry(connection.protocol.as_str()).or_default() += 1.0;
     }
     let series = by_protocol.into_iter().map(|(name, count)| (vec![("protocol", name)], count));
     families.gauges("leveret_connections", "Connections currently open, by protocol", series);
-    families.gauge("rabbitmq_channels", "Channels currently open", report.channels.len() as u64);
-    families.gauge("rabbitmq_consumers", "Consumers currently connected", consumers);
-    families.gauge("rabbitmq_queues", "Queues available", report.queues.len() as u64);
+    families.gauge("rabbitmq_channels", "Channels currently open", clients.channels);
+    families.gauge("rabbitmq_consumers", "Consumers currently connected", queues.consumers);
+    families.gauge("rabbitmq_queues", "Queues available", queues.queues);
     families.gauge("rabbitmq_exchanges", "Exchanges available", exchanges);
     let (mut counts, mut full) = (Vec::new(), Vec::new());
     for QueueReport { id, stats, .. } in &report.queues {
@@ -165,13 +130,13 @@ pub fn write_journal(families: &mut MetricFamilies, node: &NodeStats) {
 /// Writes sums over queues. `counters` includes deleted and moved queues, so it never decreases.
 pub fn write_queues(
     families: &mut MetricFamilies,
-    sums: &QueueSums,
+    gauges: &QueueGauges,
     counters: &MessageCounters,
     now_ms: u64,
 ) {
-    let sum = &QueueStats { counters: *counters, ..sums.sum.clone() };
-    let gauges = [
-        ("messages", "Sum of ready and unacknowledged messages", sum.messages()),
+    let (sum, counted) = (gauges.sums, QueueStats { counters: *counters, ..<_>::default() });
+    let sums = [
+        ("messages", "Sum of ready and unacknowledged messages", sum.messages),
         ("messages_ready", "Messages ready to be delivered to consumers", sum.ready),
         (
             "messages_unacked",
@@ -180,11 +145,7 @@ pub fn write_queues(
         ),
         ("messages_persistent", "Persistent messages", sum.persistent),
         ("messages_ram", "Ready and unacknowledged messages stored in memory", sum.in_memory),
-        (
-            "messages_bytes",
-            "Size in bytes of ready and unacknowledged messages",
-            sum.message_bytes(),
-        ),
+        ("messages_bytes", "Size in bytes of ready and unacknowledged messages", sum.bytes),
         ("messages_ready_bytes", "Size in bytes of ready messages", sum.ready_bytes),
         (
             "messages_unacked_bytes",
@@ -200,27 +161,28 @@ pub fn write_queues(
         ("consumers", "Consumers on a queue", sum.consumers),
         ("process_memory_bytes", "Memory used by queues in bytes", sum.memory),
     ];
-    for (name, help, value) in gauges {
+    for (name, help, value) in sums {
         families.gauge(&format!("rabbitmq_queue_{name}"), help, value);
     }
     let help = "Sum of the consumer capacity of all queues";
-    families.float_gauge("rabbitmq_queue_consumer_utilisation", help, sum.consumer_capacity);
+    let capacity = to_f64(sum.consumer_capacity) / 1000.0;
+    families.float_gauge("rabbitmq_queue_consumer_utilisation", help, capacity);
     for (name, help, value) in DELIVERY_COUNTERS {
-        families.counter(&format!("rabbitmq_queue_{name}"), help, value(sum));
+        families.counter(&format!("rabbitmq_queue_{name}"), help, value(&counted));
     }
     let help = "Total number of times queues read messages from disk";
-    families.counter("rabbitmq_queue_disk_reads_total", help, sum.counters.disk_reads);
+    families.counter("rabbitmq_queue_disk_reads_total", help, counters.disk_reads);
     let help = "Total number of times queues wrote messages to disk";
-    families.counter("rabbitmq_queue_disk_writes_total", help, sum.counters.disk_writes);
+    families.counter("rabbitmq_queue_disk_writes_total", help, counters.disk_writes);
     families.float_gauge(
         "leveret_queue_oldest_ready_age_seconds",
         "Age of the oldest ready message in any queue",
-        age_seconds(sums.oldest_ready_ms, now_ms),
+        age_seconds(gauges.oldest_ready_at, now_ms),
     );
     families.float_gauge(
         "leveret_queue_oldest_unacked_age_seconds",
         "Time since the delivery of the oldest message that is not acknowledged",
-        age_seconds(sums.oldest_unsettled_ms, now_ms),
+        age_seconds(gauges.oldest_unsettled_at, now_ms),
     );
 }
 

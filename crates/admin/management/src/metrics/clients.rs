@@ -2,13 +2,14 @@
 
 use admin_api::view::connection::{ChannelInfo, ConnectionInfo};
 use model::counters::MessageCounters;
+use model::gauges::ClientGauges;
 
 use super::family::{MetricFamilies, to_f64};
 
 /// A metric's name suffix, help text and accessor.
 type MetricDef<T> = (&'static str, &'static str, fn(&T) -> u64);
 
-const CONNECTION_TOTALS: [MetricDef<ConnectionInfo>; 4] = [
+const CONNECTION_TOTALS: [MetricDef<ClientGauges>; 4] = [
     ("incoming_bytes_total", "Total number of bytes received on a connection", |stats| {
         stats.received_bytes
     }),
@@ -16,23 +17,23 @@ const CONNECTION_TOTALS: [MetricDef<ConnectionInfo>; 4] = [
         stats.sent_bytes
     }),
     ("incoming_packets_total", "Total number of frames received on a connection", |stats| {
-        stats.received_count
+        stats.received_frames
     }),
     ("outgoing_packets_total", "Total number of frames sent on a connection", |stats| {
-        stats.sent_count
+        stats.sent_frames
     }),
 ];
 
-const CONNECTION_GAUGES: [MetricDef<ConnectionInfo>; 2] = [
-    ("channels", "Channels on a connection", |stats| u64::from(stats.channels)),
+const CONNECTION_GAUGES: [MetricDef<ClientGauges>; 2] = [
+    ("channels", "Channels on a connection", |stats| stats.channels),
     ("pending_packets", "Number of bytes waiting to be sent on a connection", |stats| {
-        stats.send_pending
+        stats.pending_bytes
     }),
 ];
 
 /// The names lack only `rabbitmq_`.
-const CHANNEL_GAUGES: [MetricDef<ChannelInfo>; 7] = [
-    ("channel_consumers", "Consumers on a channel", |stats| u64::from(stats.consumers)),
+const CHANNEL_GAUGES: [MetricDef<ClientGauges>; 7] = [
+    ("channel_consumers", "Consumers on a channel", |stats| stats.consumers),
     ("channel_messages_unacked", "Delivered but not yet acknowledged messages", |stats| {
         stats.unacknowledged
     }),
@@ -52,10 +53,10 @@ const CHANNEL_GAUGES: [MetricDef<ChannelInfo>; 7] = [
     (
         "channel_prefetch",
         "Total limit of unacknowledged messages for all consumers on a channel",
-        |stats| u64::from(stats.global_prefetch_count),
+        |stats| stats.global_prefetch,
     ),
     ("consumer_prefetch", "Prefetch limit of each new consumer on a channel", |stats| {
-        u64::from(stats.prefetch_count)
+        stats.prefetch
     }),
 ];
 
@@ -113,14 +114,15 @@ const CHANNEL_TOTALS: [MetricDef<MessageCounters>; 11] = [
 /// Writes one series per connection.
 pub fn write_connections(families: &mut MetricFamilies, connections: &[ConnectionInfo]) {
     for (name, help, value) in CONNECTION_TOTALS {
-        let series =
-            connections.iter().map(|stats| (vec![("connection", &*stats.name)], value(stats)));
+        let series = connections
+            .iter()
+            .map(|stats| (vec![("connection", &*stats.name)], value(&stats.gauges())));
         families.counters(&format!("rabbitmq_connection_{name}"), help, series);
     }
     for (name, help, value) in CONNECTION_GAUGES {
         let series = connections
             .iter()
-            .map(|stats| (vec![("connection", &*stats.name)], to_f64(value(stats))));
+            .map(|stats| (vec![("connection", &*stats.name)], to_f64(value(&stats.gauges()))));
         families.gauges(&format!("rabbitmq_connection_{name}"), help, series);
     }
 }
@@ -130,8 +132,8 @@ pub fn write_channels(families: &mut MetricFamilies, channels: &[ChannelInfo]) {
     let names: Vec<String> = channels.iter().map(ChannelInfo::name).collect();
     let labelled = || channels.iter().zip(&names);
     for (name, help, value) in CHANNEL_GAUGES {
-        let series =
-            labelled().map(|(stats, name)| (vec![("channel", &**name)], to_f64(value(stats))));
+        let series = labelled()
+            .map(|(stats, name)| (vec![("channel", &**name)], to_f64(value(&stats.gauges()))));
         families.gauges(&format!("rabbitmq_{name}"), help, series);
     }
     for (name, help, value) in CHANNEL_TOTALS {
@@ -143,23 +145,15 @@ pub fn write_channels(families: &mut MetricFamilies, channels: &[ChannelInfo]) {
 
 /// Writes sums over the open connections and channels. `messages` includes closed channels, so the
 /// message counters never decrease.
-pub fn write_sums(
-    families: &mut MetricFamilies,
-    connections: &[ConnectionInfo],
-    channels: &[ChannelInfo],
-    messages: &MessageCounters,
-) {
+pub fn write_sums(families: &mut MetricFamilies, sum: &ClientGauges, messages: &MessageCounters) {
     for (name, help, value) in CONNECTION_TOTALS {
-        let sum = connections.iter().map(value).sum();
-        families.counter(&format!("rabbitmq_connection_{name}"), help, sum);
+        families.counter(&format!("rabbitmq_connection_{name}"), help, value(sum));
     }
     for (name, help, value) in CONNECTION_GAUGES {
-        let sum = connections.iter().map(value).sum();
-        families.gauge(&format!("rabbitmq_connection_{name}"), help, sum);
+        families.gauge(&format!("rabbitmq_connection_{name}"), help, value(sum));
     }
     for (name, help, value) in CHANNEL_GAUGES {
-        let sum = channels.iter().map(value).sum();
-        families.gauge(&format!("rabbitmq_{name}"), help, sum);
+        families.gauge(&format!("rabbitmq_{name}"), help, value(sum));
     }
     for (name, help, value) in CHANNEL_TOTALS {
         families.counter(&format!("rabbitmq_channel_{name}"), help, value(messages));

@@ -181,7 +181,8 @@ async fn queue_sums_are_used_only_if_complete_and_disjoint() {
     let (api, queue) = setup_cluster();
     let state = api.node.state();
     let report = |queues: &[QueueId]| {
-        let stats = queues.iter().map(|id| (*id, QueueStats::default()));
+        let counters = model::counters::MessageCounters::default();
+        let stats = queues.iter().map(|id| (*id, &counters, <_>::default()));
         NodeReport { queue_sums: Some(sum_queues(&state, stats)), ..NodeReport::empty(SECOND) }
     };
     let is_used =

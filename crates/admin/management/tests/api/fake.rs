@@ -44,6 +44,7 @@ use model::address::ClientAddress;
 use model::counters::{GlobalCounters, JournalStats, QueueExchangeCounter};
 use model::cursor::DelayedPosition;
 use model::flow::FlowReason;
+use model::gauges::{QueueGauges, QueueSums};
 use model::groups::ParkedAction;
 use model::id::{NodeId, QueueId, Seq};
 use model::message::Message;
@@ -361,20 +362,14 @@ impl FakeNode {
         let mut queues: Vec<QueueReport> = classic.map(queue).chain(leaders).collect();
         queues.sort_by_key(|queue| queue.id);
         NodeReport {
-            id: LOCAL_ID,
             queues,
             members: inner.members.iter().map(member).collect(),
             channels: inner.connections.iter().map(channel).collect(),
             connections: inner.connections.clone(),
-            clients: Vec::new(),
             exchanges: inner.exchanges.clone(),
             messages: inner.counters.messages(),
             churn: inner.counters.churn,
-            leaderless: Vec::new(),
-            queue_sums: None,
-            vhosts: BTreeMap::new(),
-            vhost_bytes: BTreeMap::new(),
-            node: None,
+            ..NodeReport::empty(LOCAL_ID)
         }
     }
 
@@ -438,6 +433,25 @@ impl FakeNode {
         found
             .map(|queue| queue.id)
             .ok_or_else(|| Refusal::not_found(format!("no queue '{queue}' in vhost '{vhost}'")))
+    }
+}
+
+fn gauges(stats: &QueueStats) -> QueueGauges {
+    let sums = QueueSums {
+        queues: 1,
+        messages: stats.messages(),
+        bytes: stats.message_bytes(),
+        ready: stats.ready,
+        ready_bytes: stats.ready_bytes,
+        unsettled: stats.unsettled,
+        consumers: stats.consumers,
+        ..QueueSums::default()
+    };
+    QueueGauges {
+        sums,
+        oldest_ready_at: stats.oldest_ready_ms.filter(|_| stats.stream.is_none()),
+        oldest_unsettled_at: stats.oldest_unsettled_ms,
+        commit_latency: stats.commit_latency.map(Duration::from_secs_f64),
     }
 }
 
@@ -640,7 +654,12 @@ impl AdminApi for FakeNode {
             let round_trip = |report| {
                 NodeReport::decode_outcome(NodeReport::encode_outcome(Ok(report)).into()).unwrap()
             };
-            parts.into_iter().map(round_trip).collect()
+            let mut parts: Vec<NodeReport> = parts.into_iter().map(round_trip).collect();
+            let NodeReport { queues, queue_gauges, .. } = &mut parts[0];
+            for queue in queues {
+                queue_gauges.add(&gauges(&queue.stats));
+            }
+            parts
         })
     }
 

@@ -3,6 +3,7 @@
 use amq_protocol_types::FieldTable;
 pub use client_api::status::LinkStatus;
 use model::counters::{ByteCounters, MessageCounters};
+use model::gauges::ClientGauges;
 use model::id::ConnectionId;
 use serde::{Deserialize, Serialize};
 
@@ -62,6 +63,21 @@ pub struct ConnectionInfo {
 }
 
 impl ConnectionInfo {
+    /// Without those that only its channels have.
+    pub fn gauges(&self) -> ClientGauges {
+        ClientGauges {
+            connections: 1,
+            channels: self.channels.into(),
+            consumers: self.consumers,
+            received_bytes: self.received_bytes,
+            sent_bytes: self.sent_bytes,
+            received_frames: self.received_count,
+            sent_frames: self.sent_count,
+            pending_bytes: self.send_pending,
+            ..ClientGauges::default()
+        }
+    }
+
     pub fn bytes(&self) -> ByteCounters {
         ByteCounters { received: self.received_bytes, sent: self.sent_bytes }
     }
@@ -148,6 +164,19 @@ pub struct ChannelInfo {
 }
 
 impl ChannelInfo {
+    pub fn gauges(&self) -> ClientGauges {
+        ClientGauges {
+            consumers: self.consumers.into(),
+            unacknowledged: self.unacknowledged,
+            unconfirmed: self.unconfirmed,
+            uncommitted: self.uncommitted,
+            acks_uncommitted: self.acks_uncommitted,
+            prefetch: self.prefetch_count.into(),
+            global_prefetch: self.global_prefetch_count.into(),
+            ..ClientGauges::default()
+        }
+    }
+
     /// The channel's name, formatted as `CONNECTION (NUMBER)`.
     pub fn name(&self) -> String {
         format!("{} ({})", self.connection_name, self.number)

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use amq_protocol_types::FieldTable;
 use model::counters::{ByteCounters, ChurnCounters, ExchangeCounters, MessageCounters};
+use model::gauges::{ClientGauges, QueueGauges, QueueSums};
 use model::id::{ConnectionId, NodeId, QueueId};
 use serde::{Deserialize, Serialize};
 
@@ -25,10 +26,16 @@ pub struct NodeReport {
     /// if a local replica has no leader, because only a merge can account for that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queue_sums: Option<Vec<QueueSum>>,
+    /// The total of those queues and the hidden ones, with times since the Unix epoch. Only local.
+    #[serde(skip)]
+    pub queue_gauges: QueueGauges,
     /// The local quorum queue members, sorted by queue ID.
     pub members: Vec<ReplicaReport>,
     pub connections: Vec<ConnectionInfo>,
     pub channels: Vec<ChannelInfo>,
+    /// The sums by protocol of the connections that are left out of these two.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub idle_clients: BTreeMap<String, ClientGauges>,
     /// Connection names and addresses, sent if `connections` was not requested.
     pub clients: Vec<ClientReport>,
     /// Empty unless exchanges were requested.
@@ -78,7 +85,17 @@ pub struct QueueSum {
     pub messages: u64,
     pub ready: u64,
     pub unsettled: u64,
+    /// Only those of the disk.
     pub counters: MessageCounters,
+}
+
+impl QueueSum {
+    pub fn new(vhost: &str, sums: &QueueSums) -> Self {
+        let QueueSums { messages, ready, unsettled, disk_reads, disk_writes, .. } = *sums;
+        let counters = MessageCounters { disk_reads, disk_writes, ..MessageCounters::default() };
+        let queues = usize::try_from(sums.queues).unwrap_or(usize::MAX);
+        Self { vhost: vhost.to_owned(), queues, messages, ready, unsettled, counters }
+    }
 }
 
 /// A consumer, as reported by its queue.
@@ -155,16 +172,32 @@ impl NodeReport {
             queues: Vec::new(),
             leaderless: Vec::new(),
             queue_sums: None,
+            queue_gauges: QueueGauges::default(),
             vhosts: BTreeMap::new(),
             vhost_bytes: BTreeMap::new(),
             members: Vec::new(),
             connections: Vec::new(),
             channels: Vec::new(),
+            idle_clients: BTreeMap::new(),
             clients: Vec::new(),
             exchanges: Vec::new(),
             messages: MessageCounters::default(),
             churn: ChurnCounters::default(),
             node: None,
         }
+    }
+
+    /// The sum over all connections.
+    pub fn client_gauges(&self) -> ClientGauges {
+        let channels = self.channels.iter().map(|it| ClientGauges { consumers: 0, ..it.gauges() });
+        let connections = self.connections.iter().map(ConnectionInfo::gauges);
+        let mut sum = ClientGauges::default();
+        self.idle_clients
+            .values()
+            .copied()
+            .chain(connections)
+            .chain(channels)
+            .for_each(|it| sum += it);
+        sum
     }
 }

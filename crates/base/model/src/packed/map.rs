@@ -52,7 +52,7 @@ impl<T, const N: usize, const K: usize> Default for PackedMap<T, N, K> {
     }
 }
 
-fn key_of<const N: usize, const K: usize>(row: [u64; N]) -> [u64; K] {
+pub(super) fn key_of<const N: usize, const K: usize>(row: [u64; N]) -> [u64; K] {
     std::array::from_fn(|column| row[column])
 }
 

@@ -9,7 +9,6 @@ use admin_api::browse::{
 };
 use admin_api::request::{Browse, Browsed, NodesExt as _, Request};
 use admin_api::view::message::PeekedMessage;
-use amq_protocol_types::AMQPValue;
 use bytes::Bytes;
 use metadata::objects::queue::{Location, Queue};
 use metadata::refusal::Refusal;
@@ -303,7 +302,7 @@ pub(super) async fn peek(
     let query = BrowseQuery { queue, cursor, max_messages: 1, max_body_bytes: Some(max_bytes) };
     Ok(browse(node, query).await?.messages.pop().map(|entry| {
         // Unlike a delivery, a peek includes `x-delivery-count` even when it is 0.
-        let count = AMQPValue::LongLongInt(entry.delivery_count.into());
+        let count = entry.delivery_count.into();
         let message = cc_bcc::strip_bcc(entry.message);
         PeekedMessage {
             message: dead_letter::with_header(&message, "x-delivery-count", count),

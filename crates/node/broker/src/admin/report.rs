@@ -3,23 +3,25 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use admin_api::cluster_stats::{self, NodeNames};
+use admin_api::cluster_stats::NodeNames;
 use admin_api::stats_query::StatsQuery;
-use admin_api::view::connection::{ChannelInfo, ConnectionInfo};
 use admin_api::view::node::NodeStats;
 use admin_api::view::raft::{RaftMember, RaftRole};
-use admin_api::view::report::{
-    ClientReport, ConsumerReport, NodeReport, QueueReport, QueueSum, ReplicaReport,
-};
+use admin_api::view::report::{ConsumerReport, NodeReport, QueueReport, QueueSum, ReplicaReport};
+use metadata::objects::Name;
 use model::address::qualified_node_name;
+use model::gauges::QueueGauges;
 use model::id::{NodeId, QueueId};
+use model::time::Timestamp;
 use queue_shard::command::{Batch, Command, QueueOp};
-use queue_shard::view::QueueView;
+use queue_shard::view::{QueueView, Scope, ShardView};
 use raft::api::Role;
 use raft::group::GroupId;
 use raft::status::GroupStatus;
+use runtime::clock;
 use runtime::memory::{Pool, Reserve};
 
+use crate::admin::clients::{self, Clients};
 use crate::admin::views;
 use crate::node::Node;
 
@@ -55,7 +57,11 @@ impl ReportTurns {
 /// kind. Queries that select queues have one for each virtual host, by their first queue, and
 /// another for non-administrators. Any other query shares only with equal ones.
 pub(super) fn share_name(node: &Node, query: &StatsQuery) -> String {
-    let Some(ids) = query.selected_queues() else { return format!("{query:?}") };
+    let Some(ids) = query.selected_queues() else {
+        // Users must not gain shares by naming other clients.
+        let only_connections = query.only_connections.as_ref().map(|_| Vec::new());
+        return format!("{:?}", StatsQuery { only_connections, only_user: None, ..query.clone() });
+    };
     let state = node.router.state();
     let vhost = ids.into_iter().find_map(|id| Some(&state.queue_by_id(id)?.vhost));
     format!("{vhost:?} {}", query.for_non_administrator)
@@ -69,26 +75,23 @@ pub(crate) async fn node_report(node: &Node, query: &StatsQuery) -> NodeReport {
 /// The input of a report. Unlike the report, it contains no copies of the arguments of consumers.
 pub(super) struct Views {
     queues: Vec<QueueView>,
-    queue_sums: Option<Vec<QueueSum>>,
-    connections: Vec<ConnectionInfo>,
-    channels: Vec<ChannelInfo>,
+    /// Those of the other queues; see [`Scope::Sums`].
+    sums: Vec<(Name, QueueGauges)>,
+    clients: Clients,
 }
 
 pub(super) async fn collect_views(node: &Node, query: &StatsQuery) -> Views {
     let queues = async {
-        if query.queues || query.queue_sums {
-            let _turn = node.report_turns.for_views(&share_name(node, query)).await;
-            node.local_queue_views(query.selected_queues().map(Into::into)).await
-        } else {
-            Vec::new()
-        }
+        let scope = match (query.queues, query.queue_sums) {
+            (true, _) => query.selected_queues().map_or(Scope::All, |it| Scope::Only(it.into())),
+            (false, true) => Scope::Sums,
+            (false, false) => return ShardView::default(),
+        };
+        let _turn = node.report_turns.for_views(&share_name(node, query)).await;
+        node.local_view(scope).await
     };
-    let clients = views::clients(node, query);
-    let (mut queues, (connections, channels)) = tokio::join!(queues, clients);
-    let queue_sums = if query.queue_sums { sum_views(node, &queues) } else { None };
-    if !query.queues {
-        queues.clear();
-    }
+    let (ShardView { mut queues, sums, .. }, clients) =
+        tokio::join!(queues, clients::describe(node, query));
     if query.head_timestamps {
         let load = async {
             for view in &mut queues {
@@ -98,26 +101,33 @@ pub(super) async fn collect_views(node: &Node, query: &StatsQuery) -> Views {
         // Results are cached, so the next request continues where this one stops.
         drop(tokio::time::timeout(DETAILS_TIMEOUT, load).await);
     }
-    Views { queues, queue_sums, connections, channels }
+    Views { queues, sums, clients }
 }
 
 impl Views {
     pub(super) fn into_report(self, node: &Node, query: &StatsQuery) -> NodeReport {
-        let Self { mut queues, queue_sums, connections, channels } = self;
-        let leaderless = queues.extract_if(.., |view| is_leaderless(view));
-        let leaderless = leaderless.map(|view| queue_report(node, view, query)).collect();
+        let Self { mut queues, mut sums, clients } = self;
+        let now = clock::now();
+        let to_report = |view| queue_report(node, view, query, now);
+        let leaderless: Vec<_> =
+            queues.extract_if(.., |it| it.is_hearsay()).map(to_report).collect();
+        let queue_gauges =
+            if query.queue_sums { complete_sums(node, &mut sums, &queues) } else { <_>::default() };
+        let queue_sums = sums.iter().map(|(vhost, gauges)| QueueSum::new(vhost, &gauges.sums));
         let totals = views::counters(node);
         let traffic = &node.totals.traffic;
         NodeReport {
             id: node.cluster.local.node,
-            queues: queues.into_iter().map(|view| queue_report(node, view, query)).collect(),
+            queues: queues.into_iter().map(to_report).collect(),
+            queue_sums: (query.queue_sums && leaderless.is_empty()).then(|| queue_sums.collect()),
+            queue_gauges,
             leaderless,
-            queue_sums,
             members: member_reports(node, query),
-            connections,
-            channels,
+            connections: clients.connections,
+            channels: clients.channels,
+            idle_clients: clients.idle,
             clients: if query.queues && !query.connections {
-                client_summaries(node)
+                clients::summaries(node, query)
             } else {
                 Vec::new()
             },
@@ -134,25 +144,34 @@ impl Views {
     }
 }
 
-/// Sums `views` by virtual host, unless one of them is a leaderless replica.
-fn sum_views(node: &Node, views: &[QueueView]) -> Option<Vec<QueueSum>> {
-    let stats = views.iter().map(|view| (view.id, views::queue_stats(view)));
-    let state = node.router.state();
-    (!views.iter().any(is_leaderless)).then(|| cluster_stats::sum_queues(&state, stats))
+/// Adds the listed queues among `views` to `sums`, and returns the total of all queues.
+fn complete_sums(
+    node: &Node,
+    sums: &mut Vec<(Name, QueueGauges)>,
+    views: &[QueueView],
+) -> QueueGauges {
+    let (state, now, mut total) = (node.router.state(), clock::now(), QueueGauges::default());
+    for (_, gauges) in &*sums {
+        total.add(gauges);
+    }
+    for view in views {
+        total.add(&view.gauges(now));
+        let listed = state.queue_by_id(view.id).filter(|queue| !queue.is_set_aside_store());
+        sums.extend(listed.map(|queue| (Name::clone(&queue.vhost), view.gauges(now))));
+    }
+    let [oldest_ready_at, oldest_unsettled_at] =
+        [total.oldest_ready_at, total.oldest_unsettled_at].map(|at| at.map(clock::to_wall_time));
+    QueueGauges { oldest_ready_at, oldest_unsettled_at, ..total }
 }
 
-fn is_leaderless(view: &QueueView) -> bool {
-    view.is_leaderless && view.term.is_none()
-}
-
-fn queue_report(node: &Node, view: QueueView, query: &StatsQuery) -> QueueReport {
+fn queue_report(node: &Node, view: QueueView, query: &StatsQuery, now: Timestamp) -> QueueReport {
     let selected = view.consumers.iter().enumerate().filter(|(_, consumer)| {
         query.consumers || consumer.exclusive || view.active_consumer == Some(consumer.id)
     });
     QueueReport {
         id: view.id,
         term: view.term.unwrap_or(0),
-        stats: views::queue_stats(&view),
+        stats: views::queue_stats(&view, now),
         consumers: selected.map(|(index, _)| consumer_report(&view, index)).collect(),
         catching_up: view.term.map_or_default(|_| catching_up(node, view.id)),
         voters: view.voters,
@@ -191,19 +210,6 @@ fn consumer_report(queue: &QueueView, index: usize) -> ConsumerReport {
             || (queue.stream.is_some() && !queue.standbys.contains(&consumer.id)),
         timed_out: queue.timed_out.contains(&consumer.id),
     }
-}
-
-/// Returns a summary of each local connection.
-fn client_summaries(node: &Node) -> Vec<ClientReport> {
-    let records = node.gateway.connections.all();
-    let summaries = records.iter().map(|record| ClientReport {
-        id: record.id,
-        name: record.name.clone(),
-        peer_host: record.peer.remote.ip().to_string(),
-        peer_port: record.peer.remote.port(),
-        user_backend: record.user_backend(),
-    });
-    summaries.collect()
 }
 
 fn member_reports(node: &Node, query: &StatsQuery) -> Vec<ReplicaReport> {

@@ -367,11 +367,13 @@ fn handle_request(node: &Node, request: AdminRequest) -> BoxFuture<'_, Bytes> {
                     .await
                     .map_err(Refusal::invalid),
             ),
-            AdminRequest::CloseConnection(it) => it.reply(Ok(node
-                .gateway
-                .connections
-                .close(&it.reason, |record| record.name == it.name)
-                > 0)),
+            AdminRequest::CloseConnection(it) => {
+                let records = node.gateway.connections.named(&it.name);
+                for record in &records {
+                    record.close(&it.reason);
+                }
+                it.reply(Ok(!records.is_empty()))
+            }
         }
     })
 }

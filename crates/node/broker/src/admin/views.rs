@@ -1,20 +1,14 @@
 //! Converts node state to the types that the HTTP API and the metrics expose.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
-use admin_api::stats_query::StatsQuery;
-use admin_api::view::connection::{ChannelInfo, ConnectionInfo, ConnectionState, TlsInfo};
 use admin_api::view::node::{
     CertificateFile, ClusterLink, Listener, ListenerCertificates, NodeStats, RemoteNodeStatus,
 };
 use admin_api::view::queue::{QueueState, QueueStats};
 use admin_api::view::report::ExchangeReport;
-use client_api::status::ConnectionStatus;
 use cluster::admission::HandshakeInfo;
-use gateway::connections::ConnectionRecord;
 use metadata::objects::Name;
 use metadata::objects::exchange::ExchangeKind;
 use model::address::qualified_node_name;
@@ -22,8 +16,8 @@ use model::counters::{
     AuthCounters, ByteCounters, ChurnCounters, ExchangeCounters, GlobalCounters, MessageCounters,
     MessageSizes, QueueExchangeCounter,
 };
+use model::gauges::QueueSums;
 use model::scheduling::GroupTotals;
-use model::settings::Deduplication;
 use model::time::Timestamp;
 use queue_shard::totals::Counters;
 use queue_shard::view::QueueView;
@@ -32,27 +26,13 @@ use runtime::clock;
 use crate::limits::usage;
 use crate::node::{BoundListener, Node};
 
-/// How long to wait for connections to report their status. A busy connection replies between
-/// reads.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// A queue that has been unused for this long is reported as idle.
 const IDLE_THRESHOLD_MS: u64 = 10_000;
-/// The further memory that a ready message takes if it has a group key.
-const GROUP_KEY_BYTES: u64 = 12;
 
-pub(super) fn queue_stats(view: &QueueView) -> QueueStats {
-    let now = clock::now();
-    let bytes =
-        view.ready_bytes + view.unsettled_bytes + view.delayed_bytes + view.dead_letter_bytes;
-    let persistent = view.messages().saturating_sub(view.transient.messages);
-    let persistent_bytes = bytes.saturating_sub(view.transient.bytes);
+pub(super) fn queue_stats(view: &QueueView, now: Timestamp) -> QueueStats {
+    let QueueSums { persistent, persistent_bytes, consumer_capacity, memory, .. } =
+        view.gauges(now).sums;
     let idle = now.0.saturating_sub(view.last_used_at) >= IDLE_THRESHOLD_MS;
-    let key_memory = view.deduplication_keys.unwrap_or(0) * Deduplication::KEY_BYTES;
-    // A stream keeps no state per message.
-    let ready_memory = view.stream.map_or(view.ready * 9, |stream| stream.segments * 50);
-    let group_memory = view.groups.map_or(0, |groups| {
-        groups.table_bytes() + view.ready.saturating_sub(groups.without_key) * GROUP_KEY_BYTES
-    });
     // Whole seconds, because an entry that is still being committed can end a wait slightly before
     // `now`, and a counter must not decrease.
     let limited_seconds = view.limited_time.totals(now).map(|total| total.0 / 1000);
@@ -79,16 +59,12 @@ pub(super) fn queue_stats(view: &QueueView) -> QueueStats {
         recent_without_key: view.recent_without_key,
         counters_id: view.counters_id,
         persistent,
-        persistent_bytes: if persistent > 0 { persistent_bytes } else { 0 },
+        persistent_bytes,
         in_memory: view.in_memory,
         in_memory_bytes: view.in_memory_bytes,
         consumers: view.consumers.len() as u64,
-        consumer_capacity: (view.capacity.value_at(now) * 1000.0).round() / 1000.0,
-        memory: ready_memory
-            + key_memory
-            + group_memory
-            + (view.unsettled + view.delayed + view.dead_letters) * 40
-            + 1024,
+        consumer_capacity: f64::from(u16::try_from(consumer_capacity).unwrap_or(0)) / 1000.0,
+        memory,
         idle_since_ms: idle.then(|| clock::to_wall_time(view.last_used_at)),
         state: QueueState::Running,
         counters: queue_counters(&view.counters),
@@ -163,152 +139,6 @@ pub(super) fn queue_exchange_counters(node: &Node) -> Vec<QueueExchangeCounter> 
         }
     }
     counters
-}
-
-/// Collects the status of all open connections, omitting those that close meanwhile.
-async fn connection_statuses(node: &Node) -> Vec<(Arc<ConnectionRecord>, ConnectionStatus)> {
-    let mut pending = Vec::new();
-    for record in node.gateway.connections.all() {
-        let is_logged_in = record.login().access.is_some();
-        if is_logged_in && let Some(mailbox) = record.handle.sink.mailbox() {
-            pending.push((Arc::clone(&record), mailbox.request_status()));
-        }
-    }
-    let deadline = tokio::time::Instant::now() + STATUS_TIMEOUT;
-    let mut statuses = Vec::with_capacity(pending.len());
-    for (record, reply_rx) in pending {
-        let status = match tokio::time::timeout_at(deadline, reply_rx).await {
-            Ok(reply) => reply.ok().inspect(|status| record.save_counters(status)),
-            Err(_) => record.busy_status(),
-        };
-        statuses.extend(status.map(|status| (record, status)));
-    }
-    statuses
-}
-
-/// Describes this node's connections and their channels, as far as `query` selects them.
-pub(super) async fn clients(
-    node: &Node,
-    query: &StatsQuery,
-) -> (Vec<ConnectionInfo>, Vec<ChannelInfo>) {
-    if !query.connections {
-        return (Vec::new(), Vec::new());
-    }
-    let local_name = qualified_node_name(&node.config.node.name);
-    let mut connections = Vec::new();
-    let mut channels = Vec::new();
-    for (record, status) in connection_statuses(node).await {
-        if query.channels {
-            channels.extend(channel_infos(&local_name, &record, &status));
-        }
-        connections.push(connection_info(&local_name, &record, status));
-    }
-    (connections, channels)
-}
-
-fn connection_info(
-    local_name: &str,
-    record: &ConnectionRecord,
-    status: ConnectionStatus,
-) -> ConnectionInfo {
-    let session = status.session;
-    let wait = record.wait.lock().clone().or_else(|| record.handle.in_flight.outage());
-    let state = match session.state {
-        "blocked" => ConnectionState::Blocked,
-        "blocking" => ConnectionState::Blocking,
-        "closing" | "closed" => ConnectionState::Closing,
-        // A shovel, or a connection whose request waits.
-        _ if wait.as_ref().is_some_and(|cause| cause.reason.blocks()) => ConnectionState::Blocked,
-        _ if status.is_throttled => ConnectionState::Flow,
-        _ => ConnectionState::Running,
-    };
-    ConnectionInfo {
-        id: record.id,
-        node: local_name.to_owned(),
-        name: record.name.clone(),
-        vhost: session.vhost,
-        user: session.user,
-        user_backend: record.user_backend(),
-        host: record.peer.local.ip().to_string(),
-        port: record.peer.local.port(),
-        peer_host: record.peer.remote.ip().to_string(),
-        peer_port: record.peer.remote.port(),
-        tls: record.peer.tls.as_ref().map(|tls| TlsInfo {
-            protocol: tls.protocol.clone(),
-            cipher: tls.cipher.clone(),
-            peer_subject: tls.distinguished_name.clone(),
-            peer_issuer: tls.issuer.clone(),
-            peer_validity: tls.validity.clone(),
-            key_exchange: tls.key_exchange.clone(),
-        }),
-        protocol: session.protocol,
-        auth_mechanism: session.mechanism.to_owned(),
-        state,
-        wait_cause: wait.as_ref().map(ToString::to_string),
-        last_nack_cause: record.last_nack.lock().as_ref().map(ToString::to_string),
-        channels: u32::try_from(session.channels.len()).unwrap_or(u32::MAX),
-        consumers: session.channels.iter().map(|channel| channel.consumers.len() as u64).sum(),
-        channel_max: session.channel_max,
-        frame_max: session.frame_max,
-        heartbeat_s: u16::try_from(session.heartbeat).unwrap_or(u16::MAX),
-        connected_at_ms: record.connected_at_ms,
-        client_properties: session.client_properties,
-        received_bytes: status.bytes_in,
-        received_count: session.frames_in,
-        sent_bytes: status.bytes_out,
-        sent_count: session.frames_out,
-        send_pending: status.bytes_pending,
-    }
-}
-
-/// Every channel repeats the name of its client.
-const MAX_CLIENT_NAME_CHARS: usize = 255;
-
-fn channel_infos(
-    local_name: &str,
-    record: &ConnectionRecord,
-    status: &ConnectionStatus,
-) -> impl Iterator<Item = ChannelInfo> {
-    let property = |key| metadata::arguments::string(&status.session.client_properties, key);
-    status.session.channels.iter().map(move |channel| ChannelInfo {
-        node: local_name.to_owned(),
-        connection: record.id,
-        connection_name: record.name.clone(),
-        client_name: property("connection_name")
-            .or_else(|| property("client_id"))
-            .map(|name| name.chars().take(MAX_CLIENT_NAME_CHARS).collect()),
-        peer_host: record.peer.remote.ip().to_string(),
-        peer_port: record.peer.remote.port(),
-        number: channel.number,
-        user: status.session.user.clone(),
-        user_backend: record.user_backend(),
-        vhost: status.session.vhost.clone(),
-        confirm: channel.confirm,
-        transactional: channel.transactional,
-        in_flow: status.is_throttled,
-        consumers: u32::try_from(channel.consumers.len()).unwrap_or(u32::MAX),
-        prefetch_count: u32::from(channel.prefetch),
-        global_prefetch_count: channel.global_prefetch,
-        unacknowledged: channel.unsettled as u64,
-        unconfirmed: channel.unconfirmed,
-        uncommitted: channel.uncommitted as u64,
-        acks_uncommitted: channel.uncommitted_settlements as u64,
-        links: channel.links.clone(),
-        counters: MessageCounters {
-            publish: channel.counts.published,
-            confirm: channel.counts.confirmed,
-            return_unroutable: channel.counts.returned,
-            drop_unroutable: channel.counts.dropped,
-            deliver: channel.counts.delivered,
-            deliver_no_ack: channel.counts.delivered_no_ack,
-            get: channel.counts.get,
-            get_no_ack: channel.counts.get_no_ack,
-            get_empty: channel.counts.get_empty,
-            redeliver: channel.counts.redelivered,
-            ack: channel.counts.acked,
-            ..MessageCounters::default()
-        },
-    })
 }
 
 pub(super) fn counters(node: &Node) -> GlobalCounters {

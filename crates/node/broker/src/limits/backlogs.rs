@@ -12,6 +12,7 @@ use metadata::state::State;
 use model::flow::FlowReason;
 use model::id::{KeyspaceId, QueueId};
 use model::scheduling::GroupTotals;
+use queue_shard::view::Scope;
 use runtime::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
@@ -134,7 +135,7 @@ async fn memory_sizes(node: &Node, state: &State) -> Sizes {
         (id, status.map_or(0, |status| status.snapshot_cost * MEMORY_PER_SNAPSHOT_COST))
     };
     let mut sizes: Sizes = stored_queues(node, state).into_iter().map(member_bytes).collect();
-    for view in node.local_view(None).await.queues {
+    for view in node.local_view(Scope::All).await.queues {
         let groups = view.groups.map_or(0, GroupTotals::table_bytes);
         let bytes = view.memory_only_bytes + view.unsettled * UNACKNOWLEDGED_BYTES + groups;
         sizes.entry(view.id).and_modify(|size| *size += bytes);

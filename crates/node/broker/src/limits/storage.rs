@@ -13,7 +13,7 @@ use journal::size::PageSizes;
 use metadata::objects::Name;
 use metadata::objects::limit::VhostLimit;
 use model::id::{KeyspaceId, QueueId};
-use queue_shard::view::{QueueView, ShardView};
+use queue_shard::view::{QueueView, Scope, ShardView};
 use tokio::task::JoinSet;
 
 use crate::node::Node;
@@ -82,7 +82,8 @@ pub(crate) async fn run(node: Arc<Node>) {
         let limits: BytesByVhost = state.vhosts().filter_map(|vhost| limit(&vhost.name)).collect();
         if std::mem::replace(&mut had_limits, !limits.is_empty()) || had_limits {
             let ids = limits.keys().flat_map(|vhost| state.queues(vhost)).map(|queue| queue.id);
-            let ShardView { queues: views, deleted } = node.local_view(Some(ids.collect())).await;
+            let ShardView { queues: views, deleted, .. } =
+                node.local_view(Scope::Only(ids.collect())).await;
             let existing = views.iter().filter_map(|view| {
                 let queue = state.queue_by_id(view.id)?;
                 Some((&queue.vhost, queue.keyspace(node.cluster.local.node)?, view))

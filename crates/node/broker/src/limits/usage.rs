@@ -31,9 +31,10 @@ pub fn cpu_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default()
 }
 
-/// Counts the open file descriptors. Lists `/proc/self/fd`, so avoid calling it often.
+/// Counts the open file descriptors. Since Linux 6.2, that is the size of their directory.
 pub fn open_files() -> u64 {
-    fs::read_dir("/proc/self/fd").map_or(0, |entries| entries.count() as u64)
+    let size = fs::metadata("/proc/self/fd").map_or(0, |directory| directory.len());
+    if size > 0 { size } else { fs::read_dir("/proc/self/fd").map_or(0, |it| it.count() as u64) }
 }
 
 /// Raises the soft limit on open files to the hard limit and returns the limit in effect.

@@ -121,7 +121,7 @@ async fn window_beyond_the_quota_forgets_its_oldest_keys() {
     cluster.configure(QUEUE, &TypeSettings::Quorum { queue, deduplication });
     let client = cluster.leader(QUEUE).await.client();
     let is_enqueued = async |key: i64| {
-        let message = with_header(&Message::from_parts("", "q", &[0, 0], b""), "id", key.into());
+        let message = with_header(&Message::from_parts("", "q", &[0, 0], b""), "id", key);
         client.publish_message(QUEUE, 1, message);
         client.wait_for_confirms(1).await;
         client.purge(QUEUE).await == Some(1)

@@ -119,7 +119,7 @@ impl Fixture {
     /// Returns the statistics of a queue. Panics if the queue does not exist.
     pub(super) async fn view(&self, queue: &str) -> QueueView {
         let id = self.queue_id(queue).expect("the queue is known");
-        let views = self.running.node.local_queue_views(None).await;
+        let views = self.running.node.local_view(queue_shard::view::Scope::All).await.queues;
         views.into_iter().find(|view| view.id == id).expect("the shard has the queue")
     }
 }

@@ -15,14 +15,14 @@ fn record_is_freed_after_purge_and_release() {
     let mut body_index = BodyIndex::default();
     body_index.add_entry(span(1, 1, 2), Seq(10));
     body_index.add_entry(span(2, 3, 0), Seq(11));
-    body_index.release(Seq(1), Seq(1));
+    body_index.release(&[(Seq(1), Seq(1))]);
     assert_eq!(body_index.take_free(), []);
     body_index.on_purged(2);
     assert_eq!(body_index.take_free(), [Seq(11)], "record 10 still has a live message");
     assert_eq!(body_index.compaction_candidate(Seq(0)), Some((Seq(1), 2)));
     body_index.on_compacted(Seq(1), [(Seq(2), Seq(12))], |_| true);
     assert_eq!(body_index.locate(Seq(2)), Some(BodyLocation { position: Seq(12), ordinal: None }));
-    body_index.release(Seq(2), Seq(2));
+    body_index.release(&[(Seq(2), Seq(2))]);
     assert_eq!(body_index.take_free(), [Seq(10), Seq(12)]);
 }
 
@@ -31,13 +31,13 @@ fn unreadable_container_does_not_block_compaction() {
     let mut body_index = BodyIndex::default();
     for (index, first) in [(1, 1), (2, 3)] {
         body_index.add_entry(span(index, first, 2), Seq(10 + index));
-        body_index.release(Seq(first), Seq(first));
+        body_index.release(&[(Seq(first), Seq(first))]);
     }
     body_index.on_purged(2);
     assert_eq!(body_index.compaction_candidate(Seq(0)), Some((Seq(1), 2)));
     body_index.mark_unreadable(Seq(1));
     assert_eq!(body_index.compaction_candidate(Seq(0)), Some((Seq(3), 2)));
-    body_index.release(Seq(2), Seq(2));
+    body_index.release(&[(Seq(2), Seq(2))]);
     assert_eq!(body_index.take_free(), [Seq(11)], "an unreadable record is freed once it is empty");
 }
 
@@ -111,7 +111,7 @@ impl Member {
         let position = stored.unwrap_or_else(|| self.store(record, span.first.0..span.end()));
         self.index.add_entry(*span, position);
         for range in released {
-            self.index.release(Seq(range.start), Seq(range.end - 1));
+            self.index.release(&[(Seq(range.start), Seq(range.end - 1))]);
         }
         self.applied += 1;
     }

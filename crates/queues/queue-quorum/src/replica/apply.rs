@@ -161,7 +161,7 @@ impl Replica {
                 Output::Unsubscribed { consumer, .. } => {
                     self.removed_consumers.remove(&consumer);
                     // The releases tell which of its queued deliveries need no requeue.
-                    self.release_ranges(std::mem::take(&mut released));
+                    self.release(std::mem::take(&mut released));
                     self.cancel_outgoing(consumer);
                 }
                 Output::Applied { sender, first, last } => {
@@ -176,16 +176,8 @@ impl Replica {
                 }
             }
         }
-        self.release_ranges(released);
+        self.release(released);
         self.forward_letters(cx, spec);
-    }
-
-    /// Merges adjacent ranges first, because each release encodes a block of the body index again.
-    fn release_ranges(&mut self, mut ranges: Vec<(Seq, Seq)>) {
-        ranges.sort_unstable();
-        for run in ranges.chunk_by(|(_, last), (first, _)| last.next() == *first) {
-            self.release(run[0].0, run[run.len() - 1].1);
-        }
     }
 
     /// Adds the messages to release to `released`.

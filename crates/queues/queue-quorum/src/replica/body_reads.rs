@@ -78,6 +78,16 @@ impl Replica {
                 break;
             }
         }
+        // Groups and priorities deliver the neighbours of a message later. Reading them now saves a read
+        // for each, but must leave room for the messages that are known to come next.
+        let room =
+            cx.cache_free_bytes().saturating_sub(cx.budget.cached / 4).min(read::MAX_READ_BYTES);
+        if self.machine.queue().is_some() {
+            batch.complete_records(&body_index, room, |seq| {
+                let is_missing = self.bodies.get(seq).is_none() && !self.fetch.contains(seq);
+                is_missing.then(|| locate(seq).zip(self.machine.store().message_size(seq)))?
+            });
+        }
         drop(locate);
         drop(body_index);
         if batch.is_empty() {

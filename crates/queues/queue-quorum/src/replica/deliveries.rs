@@ -6,7 +6,8 @@
 //!
 //! The consumers of a stream read for themselves instead (`crate::stream`).
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use client_api::request::Flow;
 use model::id::{ConsumerId, Seq};
@@ -51,6 +52,8 @@ impl Outgoing {
 #[derive(Debug, Default)]
 pub(super) struct Deliveries {
     outgoing: VecDeque<Outgoing>,
+    /// The number of those events for each message.
+    needed: BTreeMap<Seq, u32>,
     /// Messages that the state machine has released, but `outgoing` still needs.
     deferred_releases: BTreeSet<Seq>,
     /// Nodes whose consumers may have missed deliveries from an earlier leader. To preserve
@@ -68,6 +71,33 @@ impl Deliveries {
         self.unattached.remove(&node);
     }
 
+    fn push(&mut self, event: Outgoing) {
+        if let Some(seq) = event.seq() {
+            *self.needed.entry(seq).or_default() += 1;
+        }
+        self.outgoing.push_back(event);
+    }
+
+    fn pop(&mut self) -> Option<Outgoing> {
+        let event = self.outgoing.pop_front()?;
+        if let Some(Entry::Occupied(mut count)) = event.seq().map(|seq| self.needed.entry(seq)) {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
+        Some(event)
+    }
+
+    fn remove(&mut self, is_removed: impl Fn(&Outgoing) -> bool) -> Vec<Outgoing> {
+        self.needed.clear();
+        let (removed, kept) = self.outgoing.drain(..).partition::<Vec<_>, _>(is_removed);
+        for event in kept {
+            self.push(event);
+        }
+        removed
+    }
+
     /// The messages that the queued events need, in their order.
     pub(super) fn waiting(&self) -> impl Iterator<Item = Seq> {
         self.outgoing.iter().filter_map(Outgoing::seq)
@@ -80,9 +110,7 @@ impl Deliveries {
 
     /// Removes the events of `lost` messages. Returns them, and the messages to release.
     pub(super) fn remove_lost(&mut self, lost: &BTreeSet<Seq>) -> (Vec<Outgoing>, Vec<Seq>) {
-        let is_lost = |event: &Outgoing| event.seq().is_some_and(|seq| lost.contains(&seq));
-        let (removed, kept) = self.outgoing.drain(..).partition::<Vec<_>, _>(is_lost);
-        self.outgoing.extend(kept);
+        let removed = self.remove(|event| event.seq().is_some_and(|seq| lost.contains(&seq)));
         (removed, self.deferred_releases.extract_if(.., |seq| lost.contains(seq)).collect())
     }
 
@@ -105,8 +133,12 @@ impl Replica {
     /// Sends an event after those already queued.
     pub(super) fn send(&mut self, cx: &mut ShardContext, spec: &QueueSpec, outgoing: Outgoing) {
         let Some(leader) = &mut self.leader else { return };
-        leader.deliveries.outgoing.push_back(outgoing);
-        if leader.deliveries.outgoing.len() == 1 {
+        let is_first = leader.deliveries.outgoing.is_empty();
+        if is_first && let Some(body) = outgoing.seq().and_then(|seq| self.bodies.get(seq)) {
+            return self.send_now(spec, outgoing, Some(body.message.clone()));
+        }
+        leader.deliveries.push(outgoing);
+        if is_first {
             self.drain_outgoing(cx, spec);
         }
     }
@@ -123,14 +155,14 @@ impl Replica {
                     None => return self.read_bodies(cx, spec),
                 },
             };
-            let Some(front) = leader.deliveries.outgoing.pop_front() else { return };
+            let Some(front) = leader.deliveries.pop() else { return };
             let seq = front.seq();
             self.send_now(spec, front, message);
             let Some(leader) = &mut self.leader else { return };
             if let Some(seq) = seq
                 && leader.deliveries.deferred_releases.remove(&seq)
             {
-                self.release(seq, seq);
+                self.release(vec![(seq, seq)]);
             }
         }
     }
@@ -196,28 +228,20 @@ impl Replica {
     pub(super) fn cancel_outgoing(&mut self, consumer: ConsumerId) {
         let Some(leader) = &mut self.leader else { return };
         let has_unsettled = self.machine.consumer_location(consumer).is_some();
-        let mut unsent = Vec::new();
-        leader.deliveries.outgoing.retain(|outgoing| match outgoing {
-            Outgoing::Deliver { consumer: target, seq, resent, .. }
-                if *target == consumer && !(*resent && has_unsettled) =>
-            {
-                unsent.push(*seq);
-                false
-            }
-            _ => true,
+        let unsent = leader.deliveries.remove(|outgoing| {
+            matches!(outgoing, Outgoing::Deliver { consumer: target, resent, .. }
+                if *target == consumer && !(*resent && has_unsettled))
         });
         let mut ranges = Vec::new();
         let mut released = Vec::new();
-        for seq in unsent {
+        for seq in unsent.iter().filter_map(Outgoing::seq) {
             if leader.deliveries.deferred_releases.remove(&seq) {
-                released.push(seq);
+                released.push((seq, seq));
             } else {
                 ranges.push(SeqRange { holder: Some(consumer), first: seq, last: seq });
             }
         }
-        for seq in released {
-            self.release(seq, seq);
-        }
+        self.release(released);
         if !ranges.is_empty() {
             // The client never saw these messages. This is a no-op if they are already requeued.
             let outcome = Settlement::Client(client_api::request::Outcome::Return);
@@ -226,20 +250,26 @@ impl Replica {
     }
 
     /// Removes messages from the body cache and the body index.
-    pub(super) fn release(&mut self, first: Seq, last: Seq) {
-        let mut needed = BTreeSet::new();
-        if let Some(leader) = &mut self.leader {
+    pub(super) fn release(&mut self, mut ranges: Vec<(Seq, Seq)>) {
+        ranges.sort_unstable();
+        let mut unused = Vec::new();
+        for run in ranges.chunk_by(|(_, last), (first, _)| last.next() == *first) {
+            let (mut next, last) = (run[0].0, run[run.len() - 1].1);
             // The bodies that queued deliveries still need are released later.
-            needed.extend(leader.deliveries.waiting().filter(|seq| (first..=last).contains(seq)));
-            leader.deliveries.deferred_releases.extend(&needed);
-        }
-        let mut next = first;
-        for end in needed.into_iter().chain([last.next()]) {
-            if next < end {
-                self.bodies.remove_range(next, Seq(end.0 - 1));
-                self.body_index.lock().release(next, Seq(end.0 - 1));
+            if let Some(deliveries) = self.leader.as_mut().map(|leader| &mut leader.deliveries) {
+                for (&seq, _) in
+                    deliveries.needed.range(next..).take_while(|(seq, _)| **seq <= last)
+                {
+                    deliveries.deferred_releases.insert(seq);
+                    unused.extend((next < seq).then(|| (next, Seq(seq.0 - 1))));
+                    next = seq.next();
+                }
             }
-            next = end.next();
+            unused.extend((next <= last).then_some((next, last)));
         }
+        for &(first, last) in &unused {
+            self.bodies.remove_range(first, last);
+        }
+        self.body_index.lock().release(&unused);
     }
 }

@@ -437,7 +437,7 @@ impl Replica {
             leader.proposals.push_internal(QueueCommand::Settle { ranges, outcome });
         }
         for seq in released {
-            self.release(seq, seq);
+            self.release(vec![(seq, seq)]);
         }
         // The connection never sees these deliveries, so it cannot return their credit and grants.
         for (consumer, seq) in deliveries {

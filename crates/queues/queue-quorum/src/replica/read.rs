@@ -1,6 +1,6 @@
 //! Reads the bodies of a quorum queue from the journal in bounded batches.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -8,6 +8,7 @@ use journal::error::ReadError;
 use model::id::{QueueId, Seq};
 use model::message::Message;
 use parking_lot::Mutex;
+use queue_shard::body_cache::CachedBody;
 use queue_shard::command::{Batch, Command};
 use queue_shard::context::ShardContext;
 use queue_shard::read_retry::{ReadAction, ReadFailures};
@@ -23,6 +24,9 @@ pub(super) const MAX_READ_BYTES: u64 = TARGET_ENTRY_BYTES as u64;
 /// A record without parts is read whole even if one message of it is needed. This bounds the estimated size of
 /// such records in a batch.
 const MAX_PARTIAL_BYTES: usize = 4 * TARGET_ENTRY_BYTES;
+
+/// The memory that a cached message takes in addition to its bytes.
+const MESSAGE_OVERHEAD: u64 = size_of::<CachedBody>() as u64;
 
 /// A body, or why it was not read and whether to read it again.
 pub type ReadResult = Result<Message, (ReadError, ReadAction)>;
@@ -78,6 +82,32 @@ impl ReadBatch {
         self.bytes += size;
         self.locations.push((seq, location));
         true
+    }
+
+    /// Adds the rest of the partly selected records, oldest first, while that takes at most `room` bytes.
+    /// `find` returns the place and size of a message that is worth reading.
+    pub(super) fn complete_records(
+        &mut self,
+        body_index: &BodyIndex,
+        mut room: u64,
+        mut find: impl FnMut(Seq) -> Option<(BodyLocation, u64)>,
+    ) {
+        let selected: BTreeSet<Seq> = self.locations.iter().map(|(seq, _)| *seq).collect();
+        let first_of =
+            |(seq, at): &(Seq, BodyLocation)| Some((seq.0 - u64::from(at.ordinal?), at.position));
+        let records: BTreeSet<(u64, Seq)> = self.locations.iter().filter_map(first_of).collect();
+        for (first, position) in records {
+            let count = body_index.count(Seq(first)).unwrap_or(0);
+            let others =
+                (first..first + u64::from(count)).map(Seq).filter(|it| !selected.contains(it));
+            for (seq, (location, size)) in others.filter_map(|seq| Some((seq, find(seq)?))) {
+                let Some(rest) = room.checked_sub(size + MESSAGE_OVERHEAD) else { return };
+                if location.position == position {
+                    (room, self.bytes) = (rest, self.bytes + size);
+                    self.locations.push((seq, location));
+                }
+            }
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {

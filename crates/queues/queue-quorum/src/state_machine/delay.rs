@@ -16,7 +16,7 @@ use metadata::objects::exchange::SCHEDULE_EXCHANGE;
 use model::cursor::Cursor;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
-use model::packed::{PackedMap, Row};
+use model::packed::{PackedMap, Row, SplitMap};
 use model::time::{Millis, Timestamp};
 use queue_core::effect::DeadLetterReason;
 use queue_core::meta::{MessageMeta, SizeClass};
@@ -40,7 +40,7 @@ use super::store::{Context, MessageStore, Published};
 const TICK_RESOLUTION_MS: u64 = 10;
 /// Bounds the work of one tick, since a whole backlog can be due after an outage.
 const MAX_DUE_PER_TICK: usize = 4096;
-/// The body of a new message is not cached if it is due later than this.
+/// A new message that is due later than this is packed, and its body is not cached.
 const CACHED_DELAY: Millis = Millis(10_000);
 
 #[derive(Debug, Clone, Copy)]
@@ -66,6 +66,10 @@ impl Row<4> for DelayedMessage {
 }
 
 impl DelayedMessage {
+    fn is_due_soon(self, now: Timestamp) -> bool {
+        self.due_at <= now + CACHED_DELAY
+    }
+
     /// Listings and backups show the due time as the expiry time.
     fn meta(self) -> MessageMeta {
         MessageMeta {
@@ -121,17 +125,21 @@ impl Request {
     }
 }
 
-/// Messages by sequence number and by due time. Snapshots contain only `by_seq`.
+/// Messages by sequence number and by due time. Snapshots contain only `by_seq`, all of it packed.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[serde(from = "PackedMap<DelayedMessage, 4>")]
+#[serde(from = "PackedMap<DelayedMessage, 4>", into = "PackedMap<DelayedMessage, 4>")]
 struct MessageIndex {
-    by_seq: PackedMap<DelayedMessage, 4>,
+    by_seq: SplitMap<DelayedMessage, 4>,
     /// Due time and sequence number.
-    #[serde(skip)]
-    by_time: PackedMap<[u64; 2], 2, 2>,
+    by_time: SplitMap<[u64; 2], 2, 2>,
     /// Total body size.
-    #[serde(skip)]
     bytes: u64,
+}
+
+impl From<MessageIndex> for PackedMap<DelayedMessage, 4> {
+    fn from(index: MessageIndex) -> Self {
+        index.by_seq.iter_from([0]).collect()
+    }
 }
 
 impl From<PackedMap<DelayedMessage, 4>> for MessageIndex {
@@ -139,13 +147,13 @@ impl From<PackedMap<DelayedMessage, 4>> for MessageIndex {
         let mut by_time: Vec<_> = by_seq.iter().map(|it| [it.due_at.0, it.seq.0]).collect();
         by_time.sort_unstable();
         let bytes = by_seq.iter().map(|message| u64::from(message.bytes)).sum();
-        Self { by_seq, by_time: by_time.into_iter().collect(), bytes }
+        Self { by_seq: by_seq.into(), by_time: PackedMap::from_iter(by_time).into(), bytes }
     }
 }
 
 impl MessageIndex {
     fn len(&self) -> u64 {
-        self.by_seq.len()
+        self.by_seq.count()
     }
 
     fn get(&self, seq: Seq) -> Option<DelayedMessage> {
@@ -157,9 +165,14 @@ impl MessageIndex {
         self.by_seq.iter_from([first.0]).map(|message| message.seq)
     }
 
-    fn insert(&mut self, message: DelayedMessage) {
-        self.by_seq.insert(message);
-        self.by_time.insert([message.due_at.0, message.seq.0]);
+    /// The due times and sequence numbers, in that order.
+    fn times(&self) -> impl Iterator<Item = [u64; 2]> {
+        self.by_time.iter_from([0; 2])
+    }
+
+    fn insert(&mut self, now: Timestamp, message: DelayedMessage) {
+        self.by_seq.insert(message, message.is_due_soon(now));
+        self.by_time.insert([message.due_at.0, message.seq.0], message.is_due_soon(now));
         self.bytes += u64::from(message.bytes);
     }
 
@@ -194,7 +207,7 @@ impl DelayStore {
     /// Keeps only the messages whose bodies a salvage has found.
     pub(crate) fn retain(&mut self, is_stored: impl Fn(Seq) -> bool) {
         for index in [&mut self.pending, &mut self.due] {
-            let stored = index.by_seq.iter().filter(|message| is_stored(message.seq));
+            let stored = index.by_seq.iter_from([0]).filter(|message| is_stored(message.seq));
             *index = stored.collect::<PackedMap<_, 4>>().into();
         }
         self.keys.retain(is_stored);
@@ -204,15 +217,20 @@ impl DelayStore {
     /// it may be a resent duplicate, which would remove a later one.
     pub(crate) fn add_salvaged(&mut self, now: Timestamp, seq: Seq, publish: &PublishedMessage) {
         match Request::new(now, seq, publish, &self.settings) {
-            Request::Schedule(message, key) => _ = self.schedule(message, key),
-            Request::RestoreDue(message) => self.due.insert(message),
+            Request::Schedule(message, key) => _ = self.schedule(now, message, key),
+            Request::RestoreDue(message) => self.due.insert(now, message),
             Request::Cancel(_) => {}
         }
     }
 
     /// Adds a pending message, and returns the one that had its key.
-    fn schedule(&mut self, message: DelayedMessage, key: Option<MessageKey>) -> Option<Seq> {
-        self.pending.insert(message);
+    fn schedule(
+        &mut self,
+        now: Timestamp,
+        message: DelayedMessage,
+        key: Option<MessageKey>,
+    ) -> Option<Seq> {
+        self.pending.insert(now, message);
         self.keys.insert(key?, message.seq)
     }
 
@@ -251,7 +269,7 @@ impl DelayStore {
     }
 
     fn tick(&mut self, cx: &mut Context<'_>) {
-        let elapsed = self.pending.by_time.iter().take_while(|[due_at, _]| *due_at <= cx.now.0);
+        let elapsed = self.pending.times().take_while(|[due_at, _]| *due_at <= cx.now.0);
         self.end_delays(cx, elapsed.take(MAX_DUE_PER_TICK).map(|[_, seq]| Seq(seq)).collect());
     }
 
@@ -259,7 +277,7 @@ impl DelayStore {
     fn end_delays(&mut self, cx: &mut Context<'_>, mut seqs: Vec<Seq>) -> Vec<Seq> {
         seqs.retain(|&seq| {
             let Some(message) = self.take_pending(seq) else { return false };
-            self.due.insert(message);
+            self.due.insert(cx.now, message);
             cx.outputs.push(Output::Due { seq });
             true
         });
@@ -313,10 +331,10 @@ impl MessageStore for DelayStore {
                     return Published::Refused;
                 }
                 let is_undelayed = publish.restored.is_none() && message.due_at == cx.now;
-                if message.due_at <= cx.now + CACHED_DELAY {
+                if message.is_due_soon(cx.now) {
                     cx.outputs.push(Output::Stored { seq, publish });
                 }
-                if let Some(replaced) = self.schedule(message, key) {
+                if let Some(replaced) = self.schedule(cx.now, message, key) {
                     self.cancel_pending(cx, replaced);
                 }
                 if is_undelayed {
@@ -325,7 +343,7 @@ impl MessageStore for DelayStore {
                 Published::Stored
             }
             Request::RestoreDue(message) => {
-                self.due.insert(message);
+                self.due.insert(cx.now, message);
                 cx.outputs.extend([Output::Stored { seq, publish }, Output::Due { seq }]);
                 Published::Stored
             }
@@ -351,7 +369,7 @@ impl MessageStore for DelayStore {
                 step: MoveStep::EndDelay(None), mut seqs, ..
             }) => {
                 if seqs.is_empty() {
-                    let earliest = self.pending.by_time.iter().take(model::job::MAX_ENDED_DELAYS);
+                    let earliest = self.pending.times().take(model::job::MAX_ENDED_DELAYS);
                     seqs.extend(earliest.map(|[_, seq]| Seq(seq)));
                 }
                 let ended = self.end_delays(cx, seqs);
@@ -375,7 +393,7 @@ impl MessageStore for DelayStore {
     }
 
     fn next_deadline(&self) -> Option<Timestamp> {
-        let [due_at, _] = self.pending.by_time.first()?;
+        let [due_at, _] = self.pending.times().next()?;
         due_at.checked_next_multiple_of(TICK_RESOLUTION_MS).map(Timestamp)
     }
 
@@ -429,7 +447,7 @@ impl MessageStore for DelayStore {
     }
 
     fn letters(&self) -> Vec<(Seq, Cause)> {
-        self.due.by_time.iter().map(|[_, seq]| (Seq(seq), Cause::Due)).collect()
+        self.due.times().map(|[_, seq]| (Seq(seq), Cause::Due)).collect()
     }
 
     fn remove_letter(&mut self, cx: &mut Context<'_>, seq: Seq) {

@@ -662,8 +662,10 @@ fn snapshot_matches_golden() {
 fn publish_with_headers(headers: &[(&str, &str)]) -> QueueCommand {
     let QueueCommand::Publish(mut publish) = publish() else { unreachable!() };
     for (name, value) in headers {
-        let value = amq_protocol_types::AMQPValue::LongString((*value).into());
-        publish.message = queue_shard::dead_letter::with_header(&publish.message, name, value);
+        let set = |headers: &mut _| {
+            message::table::set(headers, name, message::table::Value::string(value.as_bytes()));
+        };
+        publish.message = message::properties::MessageExt::edit_headers(&publish.message, set);
     }
     QueueCommand::Publish(publish)
 }

@@ -36,7 +36,7 @@ pub(crate) fn serve(
             request.cursor = Cursor::Range(model::cursor::SeqRange { first: offset, last });
             return Some((offset, request));
         };
-        let messages = chunk.messages_from(offset).iter().take(request.max_messages.max(1));
+        let messages = chunk.select_from(offset, |_| true).take(request.max_messages.max(1));
         entries.extend(messages.take_while(|(offset, _)| *offset <= last).map(to_entry));
         offset = chunk.next;
     }
@@ -47,7 +47,7 @@ pub(crate) fn serve(
     None
 }
 
-fn to_entry((offset, message): &(u64, Message)) -> BrowseEntry {
+fn to_entry((offset, message): (u64, &Message)) -> BrowseEntry {
     let meta = MessageMeta {
         bytes: u32::try_from(message.body().len()).unwrap_or(u32::MAX),
         properties: SizeClass::default(),
@@ -59,7 +59,7 @@ fn to_entry((offset, message): &(u64, Message)) -> BrowseEntry {
     };
     BrowseEntry {
         error: None,
-        seq: Seq(*offset),
+        seq: Seq(offset),
         meta,
         stage: Stage::Ready,
         is_durable: true,

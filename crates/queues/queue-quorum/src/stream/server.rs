@@ -6,10 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 
-use amq_protocol_types::AMQPValue;
 use model::id::{NodeId, QueueId};
 use model::message::Message;
 use model::time::{Millis, Timestamp};
@@ -18,11 +17,9 @@ use queue_shard::context::ShardContext;
 use queue_shard::inbox::Inbox;
 use queue_shard::rpc::queues::RpcQueue;
 use queue_shard::spec::QueueSpec;
-use queue_shard::{cc_bcc, dead_letter};
 use runtime::memory::{Reservation, Reserve};
 use stream_core::log::StreamLog;
-use stream_core::options;
-use stream_core::protocol::{Chunk, ReadMessage};
+use stream_core::protocol::{Chunk, ReadMessage, to_delivery};
 use stream_core::reads::READ_TIMEOUT;
 
 use crate::queue::{QuorumEvent, QuorumQueue};
@@ -153,8 +150,9 @@ impl ReadServer {
                 }
             }
             let (inbox, memory) = (Arc::clone(&cx.inbox), request.memory.clone());
+            let is_local = requester == host.local_boot().node;
             let on_read = move |read| {
-                let response = to_response(offset, end, read);
+                let response = to_response(offset, end, read, is_local);
                 let completed = ReadCompleted { requester, offset, expires_at, response, memory };
                 let event = QuorumEvent::Stream(StreamEvent::ReadCompleted(completed));
                 inbox.post(Batch::single(Command::internal(queue, event)));
@@ -213,7 +211,7 @@ impl ReadServer {
 
 /// Responds with the leading messages that were read, or else describes the leading failure. `end`
 /// was the stream's next offset when the read started.
-fn to_response(offset: u64, end: u64, read: StreamRead) -> Option<ReadMessage> {
+fn to_response(offset: u64, end: u64, read: StreamRead, is_local: bool) -> Option<ReadMessage> {
     match read.first() {
         Some((_, Err(ReadFailure::NotDurable))) => None,
         Some((_, Err(ReadFailure::Transient))) => Some(ReadMessage::Unavailable { offset }),
@@ -224,17 +222,12 @@ fn to_response(offset: u64, end: u64, read: StreamRead) -> Option<ReadMessage> {
         }
         Some((_, Ok(_))) | None => {
             let prepare = |(offset, body): (u64, Result<_, _>)| {
-                Some((offset, to_delivery(offset, body.ok()?)))
+                body.ok().map(|it| (offset, if is_local { it } else { to_delivery(offset, &it) }))
             };
             let messages: Vec<(u64, Message)> = read.into_iter().map_while(prepare).collect();
+            let deliveries = vec![OnceLock::new(); if is_local { messages.len() } else { 0 }];
             let next = messages.last().map_or(end, |(last, _)| last + 1);
-            Some(ReadMessage::Chunk(Chunk { offset, next, end, messages }))
+            Some(ReadMessage::Chunk(Chunk { offset, next, end, messages, deliveries }))
         }
     }
-}
-
-/// The message as consumers see it. It is a copy, which does not keep the record in memory.
-fn to_delivery(offset: u64, message: Message) -> Message {
-    let offset = AMQPValue::LongLongInt(offset.cast_signed());
-    dead_letter::with_header(&cc_bcc::strip_bcc(message), options::OFFSET, offset)
 }

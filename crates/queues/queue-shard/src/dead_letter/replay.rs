@@ -1,11 +1,10 @@
 //! Prepares dead letters for a move or a replay.
 
-use amq_protocol_types::AMQPValue;
 use message::properties::{MessageExt as _, Properties};
 use message::table::{self, Value};
 use model::message::Message;
 
-use super::{MOVED_FIELD, counts_towards_cycle, death_entries, put_field};
+use super::{MOVED_FIELD, counts_towards_cycle, death_entries};
 
 /// Where a dead letter came from, according to its most recent `x-death` entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,7 +52,7 @@ pub fn moved_copy(message: &Message, origin: Option<Origin<'_>>) -> Message {
     for (index, entry) in death_entries(old_headers).enumerate() {
         let mut entry = entry.to_vec();
         if index < counted {
-            put_field(&mut entry, MOVED_FIELD, AMQPValue::Boolean(true));
+            table::append(&mut entry, MOVED_FIELD, Value { tag: b't', bytes: &[1] });
         }
         table::put_value(&mut entries, Value { tag: b'F', bytes: &entry });
     }

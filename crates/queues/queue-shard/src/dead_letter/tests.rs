@@ -1,6 +1,12 @@
 //! Tests dead-letter headers against the rules in RabbitMQ's guide.
 
+use amq_protocol_types::{AMQPValue, FieldArray, FieldTable};
+
 use super::*;
+
+fn long_string(value: &str) -> AMQPValue {
+    AMQPValue::LongString(value.into())
+}
 
 fn message(headers: Vec<(&str, AMQPValue)>, expiration: Option<&str>) -> Message {
     let mut fields = FieldTable::default();
@@ -9,7 +15,7 @@ fn message(headers: Vec<(&str, AMQPValue)>, expiration: Option<&str>) -> Message
     }
     let headers = table::encode(&fields);
     let properties = Properties {
-        headers: Some(&headers[TABLE_PREFIX_LEN..]),
+        headers: Some(&headers[4..]),
         delivery_mode: Some(2),
         expiration: expiration.map(str::as_bytes),
         ..Properties::default()
@@ -222,7 +228,7 @@ fn entry_fields_keep_rabbitmqs_order() {
         )
         .message;
         let twice = build_dead_letter(&once, "x", death("a", DeadLetterReason::Expired)).message;
-        let redelivered = with_header(&twice, "x-delivery-count", AMQPValue::LongLongInt(1));
+        let redelivered = with_header(&twice, "x-delivery-count", 1);
         for dead in [once, twice, redelivered] {
             let entry = death_entries(dead.headers().unwrap()).next().unwrap();
             let names: Vec<_> =

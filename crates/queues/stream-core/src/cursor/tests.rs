@@ -11,7 +11,7 @@ fn subscription(prefetch: u16) -> Subscription {
 fn chunk() -> Chunk {
     let message = |offset| message_with_value(if offset % 2 == 0 { "even" } else { "odd" });
     let messages = (0..10).map(|offset| (offset, message(offset))).collect();
-    Chunk { offset: 0, next: 10, end: 10, messages }
+    Chunk { offset: 0, next: 10, end: 10, messages, deliveries: Vec::new() }
 }
 
 fn dispatch(cursor: &mut Cursor) -> String {
@@ -97,7 +97,13 @@ fn removed_messages_are_missed_but_skipped_offsets_are_not() {
     let missed = |first: u64, count: u64| {
         let messages = (first..first + count).map(|offset| (offset, message_with_value("a")));
         let next = first + count;
-        cursor.missed_before(&Chunk { offset: 0, next, end: next, messages: messages.collect() })
+        cursor.missed_before(&Chunk {
+            offset: 0,
+            next,
+            end: next,
+            messages: messages.collect(),
+            ..chunk()
+        })
     };
     assert_eq!([missed(0, 9), missed(7, 2), missed(7, 0)], [0, 4, 4]);
     assert_eq!(missed(3 + crate::log::LOST_OFFSETS, 1), 0);

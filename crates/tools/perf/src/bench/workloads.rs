@@ -88,6 +88,18 @@ pub(super) const THROUGHPUT: &[Workload] = &[
     Workload { name: "pipelined-1KiB", title: "Pipelined, 1 KiB",
         targets: &[Classic, Tls, Cluster, Quorum, Follower],
         options: "--persistent --size 1024 --confirms 1000 --ack-every 10" },
+    Workload { name: "headers", title: "Pipelined, with IDs and headers", targets: &[Classic, Quorum],
+        options: "--persistent --size 256 --properties --confirms 1000 --ack-every 1" },
+    Workload { name: "amqp10", title: "The same over AMQP 1.0", targets: &[Classic, Quorum],
+        options: "--persistent --size 256 --properties --confirms 1000 --ack-every 1 --amqp10" },
+    Workload { name: "topic", title: "The same through a topic exchange", targets: &[Classic],
+        options: "--persistent --size 256 --properties --confirms 1000 --ack-every 1 --exchange amq.topic" },
+    Workload { name: "limits", title: "The same with a TTL and priorities", targets: &[Classic],
+        options: "--persistent --size 256 --properties --confirms 1000 --ack-every 1 \
+                  --queue-args {\"x-message-ttl\":600000,\"x-max-priority\":9}" },
+    Workload { name: "stream", title: "A stream with five readers", targets: &[Classic, Cluster],
+        options: "--persistent --size 256 --properties --confirms 1000 --ack-every 10 --consumers 5 \
+                  --stream" },
     Workload { name: "queues-200", title: "200 queues, one message in flight each", targets: USUAL,
         options: "--persistent --size 1024 --confirms 1 --ack-every 1 --queues 200 --publishers 200 \
                   --consumers 200" },

@@ -32,7 +32,7 @@ fn restored_message_keeps_its_offset_and_size() {
     let size = fixture.machine.store().body_bytes();
     let QueueCommand::Publish(mut restored) = publish() else { unreachable!() };
     restored.restored = Some(RestoredState::default());
-    restored.message = with_header(&restored.message, "x-stream-offset", 40_i64.into());
+    restored.message = with_header(&restored.message, "x-stream-offset", 40);
     fixture.apply_next(A, &[QueueCommand::Publish(restored)]);
     assert_eq!((offsets(&fixture), fixture.machine.store().body_bytes()), (vec![0, 40], 2 * size));
 }
