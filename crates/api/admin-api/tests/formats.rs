@@ -98,5 +98,6 @@ fn statistics_ignore_unknown_fields() {
     let mut report: NodeReport = decode(extended.as_bytes()).unwrap();
     report.vhosts.remove("added");
     report.vhost_bytes.remove("added");
+    report.idle_clients.remove("added");
     assert_eq!(encode(&report), known);
 }

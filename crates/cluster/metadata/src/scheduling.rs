@@ -255,6 +255,10 @@ struct Parsed {
 
 fn parse(table: &FieldTable, kind: QueueKind) -> Parsed {
     let mut parsed = Parsed::default();
+    // Listings resolve the settings of every queue, and most have no other argument.
+    if table.inner().keys().all(|key| key.as_str() == "x-queue-type") {
+        return parsed;
+    }
     for key in KEYS {
         let Some(value) = table.inner().get(key.argument).map(to_json) else { continue };
         match key.check(&value, &parsed.valid, table, kind) {

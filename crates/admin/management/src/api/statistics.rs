@@ -54,7 +54,7 @@ impl RequestContext {
         StatsQuery { only_user, ..StatsQuery::CONNECTIONS }
     }
 
-    /// Collects the nodes and sums of the queues, of which a virtual host can have several. A monitor
+    /// Collects the nodes and sums of the queues, of which a virtual host has one for each node. A monitor
     /// gets sums of the connections too.
     pub(super) async fn cluster_totals(&self) -> (ClusterStats, Vec<QueueSum>) {
         let client_detail =

@@ -21,7 +21,6 @@ pub type Labels<'a> = &'a [(&'a str, &'a str)];
 /// The metric families of one scrape. Each family must be added only once.
 #[derive(Debug, Default)]
 pub struct MetricFamilies {
-    families: Vec<MetricFamily>,
     text: String,
     prefix: Option<&'static str>,
     /// Whether the labels that name users' objects are removed, and their series added up.
@@ -142,13 +141,9 @@ impl MetricFamilies {
         let _ = writeln!(text, "{name}_count{braced} {count}\n{name}_sum{braced} {sum}");
     }
 
-    /// Encodes the families in text format 0.0.4.
+    /// The families in text format 0.0.4.
     pub fn encode(self) -> String {
-        let mut text = String::new();
-        TextEncoder::new()
-            .encode_utf8(&self.families, &mut text)
-            .expect("every family has a name and at least one series");
-        text + &self.text
+        self.text
     }
 
     fn visible<'a, T: AddAssign + Default>(
@@ -178,7 +173,10 @@ impl MetricFamilies {
         family.set_help(help.to_owned());
         family.set_field_type(kind);
         family.set_metric(metrics);
-        self.families.push(family);
+        // The library's form of all families would take ten times the memory of their text.
+        TextEncoder::new()
+            .encode_utf8(&[family], &mut self.text)
+            .expect("every family has a name and at least one series");
     }
 }
 

@@ -13,6 +13,8 @@ use runtime::memory::Reservation;
 const UNRESERVED_BYTES: u64 = 64 << 10;
 /// The size that messages are assumed to have until one is larger.
 const INITIAL_MESSAGE_BYTES: u64 = 512;
+/// Bounds the messages that are taken from the queue before the permissions are checked again.
+const MAX_BATCH: u64 = 128;
 /// How long a request waits for memory for its first message.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -40,7 +42,7 @@ pub(super) async fn fetch(
             }
             continue;
         }
-        let count = (u64::from(request.count) - messages.len() as u64).min(room / size);
+        let count = (u64::from(request.count) - messages.len() as u64).min(room / size).min(MAX_BATCH);
         size = size.min(UNRESERVED_BYTES);
         for reply in guard.gateway.get_batch(&request.queue, no_ack, count, room).await {
             match reply {

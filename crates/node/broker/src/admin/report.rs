@@ -10,7 +10,7 @@ use admin_api::view::raft::{RaftMember, RaftRole};
 use admin_api::view::report::{ConsumerReport, NodeReport, QueueReport, QueueSum, ReplicaReport};
 use metadata::objects::Name;
 use model::address::qualified_node_name;
-use model::gauges::QueueGauges;
+use model::gauges::{QueueGauges, QueueSums};
 use model::id::{NodeId, QueueId};
 use model::time::Timestamp;
 use queue_shard::command::{Batch, Command, QueueOp};
@@ -106,14 +106,14 @@ pub(super) async fn collect_views(node: &Node, query: &StatsQuery) -> Views {
 
 impl Views {
     pub(super) fn into_report(self, node: &Node, query: &StatsQuery) -> NodeReport {
-        let Self { mut queues, mut sums, clients } = self;
+        let Self { mut queues, sums, clients } = self;
         let now = clock::now();
         let to_report = |view| queue_report(node, view, query, now);
         let leaderless: Vec<_> =
             queues.extract_if(.., |it| it.is_hearsay()).map(to_report).collect();
-        let queue_gauges =
-            if query.queue_sums { complete_sums(node, &mut sums, &queues) } else { <_>::default() };
-        let queue_sums = sums.iter().map(|(vhost, gauges)| QueueSum::new(vhost, &gauges.sums));
+        let (by_vhost, queue_gauges) =
+            if query.queue_sums { add_up(node, sums, &queues) } else { <_>::default() };
+        let queue_sums = by_vhost.iter().map(|(vhost, sums)| QueueSum::new(vhost, sums));
         let totals = views::counters(node);
         let traffic = &node.totals.traffic;
         NodeReport {
@@ -144,24 +144,27 @@ impl Views {
     }
 }
 
-/// Adds the listed queues among `views` to `sums`, and returns the total of all queues.
-fn complete_sums(
+/// Returns the sums of the listed queues by virtual host, and the total of all queues.
+fn add_up(
     node: &Node,
-    sums: &mut Vec<(Name, QueueGauges)>,
+    sums: Vec<(Name, QueueGauges)>,
     views: &[QueueView],
-) -> QueueGauges {
-    let (state, now, mut total) = (node.router.state(), clock::now(), QueueGauges::default());
-    for (_, gauges) in &*sums {
-        total.add(gauges);
-    }
-    for view in views {
-        total.add(&view.gauges(now));
+) -> (BTreeMap<Name, QueueSums>, QueueGauges) {
+    let (state, now) = (node.router.state(), clock::now());
+    let others = views.iter().map(|view| {
         let listed = state.queue_by_id(view.id).filter(|queue| !queue.is_set_aside_store());
-        sums.extend(listed.map(|queue| (Name::clone(&queue.vhost), view.gauges(now))));
+        (listed.map(|queue| Name::clone(&queue.vhost)), view.gauges(now))
+    });
+    let (mut by_vhost, mut total) = (BTreeMap::<Name, QueueSums>::new(), QueueGauges::default());
+    for (vhost, gauges) in sums.into_iter().map(|(vhost, it)| (Some(vhost), it)).chain(others) {
+        total.add(&gauges);
+        if let Some(vhost) = vhost {
+            *by_vhost.entry(vhost).or_default() += gauges.sums;
+        }
     }
     let [oldest_ready_at, oldest_unsettled_at] =
         [total.oldest_ready_at, total.oldest_unsettled_at].map(|at| at.map(clock::to_wall_time));
-    QueueGauges { oldest_ready_at, oldest_unsettled_at, ..total }
+    (by_vhost, QueueGauges { oldest_ready_at, oldest_unsettled_at, ..total })
 }
 
 fn queue_report(node: &Node, view: QueueView, query: &StatsQuery, now: Timestamp) -> QueueReport {

@@ -81,7 +81,7 @@ async fn a_forced_close_rolls_back_a_commit() {
 
 #[tokio::test]
 async fn an_http_get_returns_the_messages_that_it_took_before_a_revocation() {
-    const COUNT: u32 = 500;
+    const COUNT: u32 = 3000;
     let fixture = Fixture::start().await;
     let (mut client, node) = (fixture.client().await, &fixture.running.node);
     client.declare(queue("q")).await;

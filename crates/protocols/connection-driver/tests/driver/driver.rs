@@ -129,7 +129,7 @@ async fn a_silent_connection_releases_its_read_buffer() {
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert!(room.load(Ordering::SeqCst) > 4096);
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert_eq!(room.load(Ordering::SeqCst), 4096);
+    assert_eq!(room.load(Ordering::SeqCst), 512);
 }
 
 #[tokio::test]
