@@ -70,14 +70,29 @@ pub(crate) fn print(
     requested: &[String],
     columns: &Columns,
 ) -> Result<()> {
-    let names =
-        requested.iter().flat_map(|word| word.split([',', ' '])).filter(|name| !name.is_empty());
-    let mut selected: Vec<String> = names.map(str::to_owned).collect();
+    let selected = selected_columns(requested, columns);
     check_columns(items, &selected, columns)?;
-    if selected.is_empty() {
-        selected = columns.defaults.split(' ').map(str::to_owned).collect();
-    }
     cx.print(&select_columns(items, selected, columns.aliases))
+}
+
+fn selected_columns(requested: &[String], columns: &Columns) -> Vec<String> {
+    let names = requested.iter().flat_map(|word| word.split([',', ' ']));
+    let selected: Vec<String> = names.filter(|name| !name.is_empty()).map(str::to_owned).collect();
+    if selected.is_empty() {
+        columns.defaults.split(' ').map(str::to_owned).collect()
+    } else {
+        selected
+    }
+}
+
+/// The fields of the API that [`print`] needs, as the value of its `columns` parameter.
+pub(crate) fn needed_fields(requested: &[String], columns: &Columns) -> String {
+    let selected = selected_columns(requested, columns);
+    selected.iter().map(|it| field_of(it, columns.aliases)).collect::<Vec<_>>().join(",")
+}
+
+fn field_of(column: &str, aliases: Aliases) -> &str {
+    aliases.iter().find(|(name, _)| *name == column).map_or(column, |(_, path)| path)
 }
 
 /// Accepts the documented columns, and any other field of the API by its dotted path.
@@ -101,20 +116,17 @@ pub(crate) fn is_unavailable(queue: &Value) -> bool {
 
 /// Projects JSON objects onto `columns`. Missing fields are null.
 pub(crate) fn select_columns(items: &[Value], columns: Vec<String>, aliases: Aliases) -> Table {
-    let path = |column: &str| {
-        let alias = aliases.iter().find(|(name, _)| *name == column);
-        alias.map_or(column.to_owned(), |(_, path)| (*path).to_owned())
-    };
-    let paths: Vec<String> = columns.iter().map(|column| path(column)).collect();
+    let paths: Vec<&str> = columns.iter().map(|column| field_of(column, aliases)).collect();
     let row = |item: &Value| {
-        let value = |path: &String| match path.as_str() {
+        let value = |path: &&str| match *path {
             // The API omits this field because a binding's source is always an exchange.
             "source_kind" => Value::from("exchange"),
             path => lookup(item, path).cloned().unwrap_or_default(),
         };
         paths.iter().map(value).collect()
     };
-    Table { rows: items.iter().map(row).collect(), columns }
+    let rows = items.iter().map(row).collect();
+    Table { columns, rows }
 }
 
 fn lookup<'a>(item: &'a Value, path: &str) -> Option<&'a Value> {

@@ -258,7 +258,9 @@ fn list_queues(
     requested: &[String],
     is_selected: impl Fn(&Value) -> bool,
 ) -> Result<()> {
-    let mut queues = list::fetch_in_vhost(cx, "queues", path!("queues/{}", cx.arguments.vhost))?;
+    let fields = list::needed_fields(requested, &columns::QUEUES);
+    let url = path!("queues/{}?columns=state,node,{}", cx.arguments.vhost, fields).to_owned();
+    let mut queues = list::fetch_in_vhost(cx, "queues", &url)?;
     queues.retain(is_selected);
     list::print(cx, &queues, requested, &columns::QUEUES)?;
     let is_count = |name: &String| name.contains("message") || name.contains("consumers");

@@ -54,10 +54,11 @@ impl Chunk {
         &self.messages[self.messages.partition_point(|(other, _)| *other < offset)..]
     }
 
-    /// The approximate memory that the messages take, in bytes.
+    /// The approximate memory that the messages take once all are delivered, in bytes.
     pub fn bytes(&self) -> usize {
         let size = |(_, message): &(u64, Message)| message.encoded_len() + size_of::<Message>();
-        self.messages.iter().map(size).sum()
+        let copies = if self.deliveries.is_empty() { 1 } else { 2 };
+        copies * self.messages.iter().map(size).sum::<usize>()
     }
 }
 

@@ -79,7 +79,7 @@ fn url_may_have_a_path_prefix() {
     let url = format!("{}/mq/", node.url());
     let arguments = Arguments::parse_from(["leveretctl", "--url", url.as_str(), "list_queues"]);
     assert_eq!(ctl::run::run(&arguments, &mut Vec::new(), &mut Vec::new()), Exit::Success);
-    assert_eq!(node.into_requests(), ["GET /mq/api/queues/%2F"]);
+    assert_eq!(node.into_requests(), ["GET /mq/api/queues/%2F?columns=state,node,name%2Cmessages"]);
 }
 
 #[test]
@@ -172,11 +172,11 @@ fn queues_are_listed() {
         (exit, out.as_str()),
         (Exit::Success, "Listing queues for vhost / ...\nname\tmessages\nq\t3\n")
     );
-    assert_eq!(requests, ["GET /api/queues/%2F"]);
+    assert_eq!(requests, ["GET /api/queues/%2F?columns=state,node,name%2Cmessages"]);
     let args = ["list_queues", "name", "consumers", "--formatter", "json", "-p", "a b"];
     let (_, out, _, requests) = run_ctl(&args, &responses);
     assert_eq!(out, "[{\"consumers\":1,\"name\":\"q\"}]\n");
-    assert_eq!(requests, ["GET /api/queues/a%20b"]);
+    assert_eq!(requests, ["GET /api/queues/a%20b?columns=state,node,name%2Cconsumers"]);
     let (_, out, _, _) = run_ctl(&["-s", "list_queues"], &responses);
     assert_eq!(out, "q\t3\n");
     let (_, out, ..) = run_ctl(&["-q", "list_queues", "--formatter", "pretty_table"], &responses);

@@ -42,7 +42,8 @@ pub(super) async fn fetch(
             }
             continue;
         }
-        let count = (u64::from(request.count) - messages.len() as u64).min(room / size).min(MAX_BATCH);
+        let count =
+            (u64::from(request.count) - messages.len() as u64).min(room / size).min(MAX_BATCH);
         size = size.min(UNRESERVED_BYTES);
         for reply in guard.gateway.get_batch(&request.queue, no_ack, count, room).await {
             match reply {

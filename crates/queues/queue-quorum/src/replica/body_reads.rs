@@ -110,13 +110,13 @@ impl Replica {
     ) {
         let requested: BTreeMap<Seq, BodyLocation> =
             self.reads.pending.take().into_iter().flatten().collect();
-        if self.leader.is_none() {
-            return;
-        }
+        let Some(leader) = &self.leader else { return };
         let body_index = self.body_index.lock();
         let (mut unreadable, mut to_log) = (BTreeSet::new(), None);
         for (seq, result) in bodies {
             match result {
+                // A message that was read ahead may have been released meanwhile.
+                Ok(_) if !self.machine.is_live(seq) && !leader.deliveries.needs(seq) => {}
                 Ok(message) if self.bodies.get(seq).is_none() => {
                     self.bodies.insert(seq, CachedBody { message, journalled: true });
                 }

@@ -103,6 +103,10 @@ impl Deliveries {
         self.outgoing.iter().filter_map(Outgoing::seq)
     }
 
+    pub(super) fn needs(&self, seq: Seq) -> bool {
+        self.needed.contains_key(&seq)
+    }
+
     /// Whether `seq` is kept only for a queued event.
     pub(super) fn keeps(&self, seq: Seq) -> bool {
         self.deferred_releases.contains(&seq)

@@ -100,7 +100,8 @@ async fn check_queue_is_free(
     };
     let state = cx.gateway.metadata_store.state();
     let mut footprints = state.locks().filter_map(|lock| Footprint::from_lock(lock));
-    let is_own = link.upstream.takes_over || footprints.any(|it| are_namesakes(&it.link, link));
+    let cluster = control.cluster_name();
+    let is_own = link.upstream.takes_over || footprints.any(|it| precedes(&it, link, &cluster));
     let advice = match (consumers, is_own) {
         (0, true) => return Ok(()),
         (0, false) => "if its cluster is gone for good, set take-over-queue in the upstream",
@@ -109,6 +110,13 @@ async fn check_queue_is_free(
     Err(format!(
         "the upstream queue '{queue}' belongs to another link; give each cluster its own name, or {advice}"
     ))
+}
+
+/// Whether an earlier definition has declared the queue of `link` on the upstream named `cluster`.
+fn precedes(earlier: &Footprint, link: &FederationLink, cluster: &str) -> bool {
+    let is_edit = earlier.link.has_same_purpose(link) && earlier.upstream_cluster == cluster;
+    let is_rename = earlier.link.uri().to_string() == link.uri().to_string();
+    are_namesakes(&earlier.link, link) && (is_edit || is_rename)
 }
 
 /// Makes the default name unique and permanent, because it names the upstream queues. All links then
@@ -341,6 +349,33 @@ impl<'a> Follower<'a> {
                     sleep(BATCH_DELAY).await;
                 }
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::federation::stamp::tests::link;
+
+    #[test]
+    fn a_queue_on_one_upstream_proves_nothing_about_another() {
+        let to = |host: &str, name: &str| {
+            let mut link = link("exchange", &json!({ "uri": format!("amqp://{host}") }));
+            Arc::make_mut(&mut link.upstream).definition.name = name.into();
+            link
+        };
+        let earlier =
+            Footprint { link: to("x", "a"), upstream_cluster: "X".into(), is_bound: true };
+        for (host, name, cluster, expected) in [
+            ("x2", "a", "X", true),
+            ("x", "b", "X", true),
+            ("y", "a", "Y", false),
+            ("y", "b", "X", false),
+        ] {
+            assert_eq!(precedes(&earlier, &to(host, name), cluster), expected, "{host} {name}");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Removes what an exchange link has declared on its upstream, once the link is no longer derived.
 //!
-//! The link first forwards its backlog, unless the user has deleted its upstream or its exchange.
+//! The link first forwards its backlog, unless its upstream, its exchange or its user's rights are gone.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,13 +64,13 @@ pub(super) fn are_namesakes(a: &FederationLink, b: &FederationLink) -> bool {
 }
 
 /// `related` has the successor and the namesakes of `old`, each with whether it is bound.
-fn plan(old: &FederationLink, has_both_ends: bool, related: &[(FederationLink, bool)]) -> Plan {
+fn plan(old: &FederationLink, can_run: bool, related: &[(FederationLink, bool)]) -> Plan {
     let is_replaced = related.iter().any(|(link, _)| link.has_same_purpose(old));
     if !is_replaced && !old.upstream.cleans_up {
         Plan::Leave
     } else if related.iter().any(|(_, is_bound)| !is_bound) {
         Plan::Wait
-    } else if has_both_ends {
+    } else if is_replaced || can_run {
         Plan::Drain
     } else {
         Plan::Delete
@@ -208,9 +208,10 @@ fn current_plan(cx: &LinkContext, link: &FederationLink, state: &State) -> Resul
         let is_bound = Footprint::load(state, &it).is_some_and(|saved| saved.is_bound);
         (it, is_bound)
     };
-    let has_both_ends = state.exchange(link.vhost(), &link.name).is_some()
-        && state.parameter(UPSTREAM, link.vhost(), &link.upstream.definition.name).is_some();
-    match plan(link, has_both_ends, &related.map(with_progress).collect::<Vec<_>>()) {
+    let can_run = state.exchange(link.vhost(), &link.name).is_some()
+        && state.parameter(UPSTREAM, link.vhost(), &link.upstream.definition.name).is_some()
+        && link.refusal(state).is_none();
+    match plan(link, can_run, &related.map(with_progress).collect::<Vec<_>>()) {
         Plan::Drain if let Some(refusal) = link.refusal(state) => Err(refusal),
         plan => Ok(plan),
     }
@@ -249,19 +250,20 @@ mod tests {
         Arc::make_mut(&mut renamed.upstream).definition.name = "other".into();
         let kept =
             link("exchange", &json!({"uri": "amqp://old", "resource-cleanup-mode": "never"}));
-        for (old, has_both_ends, related, expected) in [
+        for (old, can_run, related, expected) in [
             (&old, true, Some((&moved, false)), Plan::Wait),
             (&old, true, Some((&moved, true)), Plan::Drain),
             (&old, false, Some((&renamed, false)), Plan::Wait),
             (&old, false, Some((&renamed, true)), Plan::Delete),
             (&old, true, None, Plan::Drain),
             (&old, false, None, Plan::Delete),
+            (&old, false, Some((&moved, true)), Plan::Drain),
             (&kept, true, Some((&moved, true)), Plan::Drain),
             (&kept, true, None, Plan::Leave),
             (&kept, false, None, Plan::Leave),
         ] {
             let related = related.map(|(link, is_bound)| (link.clone(), is_bound));
-            assert_eq!(plan(old, has_both_ends, related.as_slice()), expected);
+            assert_eq!(plan(old, can_run, related.as_slice()), expected);
         }
     }
 }
