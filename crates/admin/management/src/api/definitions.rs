@@ -72,6 +72,7 @@ use crate::clock::now_ms;
 use crate::http::body::{JsonObject, decode, missing_field};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::name::{validate_name, validate_short_string};
+use crate::http::object::Joined;
 use crate::http::response::ApiResponse;
 
 /// The arrays of a definitions file, in the order of an import.
@@ -152,7 +153,7 @@ async fn export(cx: RequestContext) -> ApiResult {
         add_objects(&cx, &mut definitions, vhost);
     }
     let origin = json!({"original_cluster_name": cx.node.stats().cluster_name});
-    Ok(export_response(&cx, "cluster", with_fields(definitions, origin)))
+    Ok(export_response(&cx, "cluster", &definitions, origin))
 }
 
 /// Exports the definitions of a virtual host.
@@ -170,10 +171,15 @@ async fn export_vhost(cx: RequestContext) -> ApiResult {
     let metadata = cx.state.vhost(vhost).map(|vhost| VhostMetadata::new(vhost));
     let origin =
         with_fields(json!({"original_vhost_name": vhost, "metadata": metadata}), &metadata);
-    Ok(export_response(&cx, "single_virtual_host", with_fields(definitions, origin)))
+    Ok(export_response(&cx, "single_virtual_host", &definitions, origin))
 }
 
-fn export_response(cx: &RequestContext, format: &str, definitions: Value) -> ApiResponse {
+fn export_response(
+    cx: &RequestContext,
+    format: &str,
+    definitions: &Definitions<'_>,
+    origin: Value,
+) -> ApiResponse {
     let header = json!({
         "rabbit_version": version::RABBITMQ_VERSION,
         "rabbitmq_version": version::RABBITMQ_VERSION,
@@ -185,9 +191,9 @@ fn export_response(cx: &RequestContext, format: &str, definitions: Value) -> Api
             version::PRODUCT_NAME, version::PRODUCT_VERSION, cx.username(), format_timestamp(now_ms())
         ),
     });
-    let file = with_fields(definitions, header);
+    let file = Joined(definitions, with_fields(origin, header));
     match cx.query.get("download") {
-        Some(name) if !name.is_empty() => ApiResponse::Download(file, name.to_owned()),
+        Some(name) if !name.is_empty() => ApiResponse::Download(json!(file), name.to_owned()),
         _ => ApiResponse::json(&file),
     }
 }
