@@ -15,7 +15,7 @@ const MAX_NEW_QUEUES: usize = 1024;
 
 #[derive(Debug, Default)]
 pub(crate) struct RunningSums {
-    /// The queues whose rows may be outdated; `None` means all. A node that nobody asks tracks nothing.
+    /// The queues whose rows may be outdated; `None` means all. Tracking starts with the first request.
     changed: Option<BTreeSet<QueueId>>,
     /// The virtual host and the last statistics of each queue.
     rows: BTreeMap<QueueId, (Arc<str>, QueueGauges)>,
