@@ -218,6 +218,37 @@ fn backlog_is_forwarded_when_another_policy_takes_precedence() {
 }
 
 #[test]
+fn backlog_of_a_removed_link_waits_for_the_rights_of_its_owner() {
+    let (node, api, mut client) = site("here");
+    let set_tags = |tags: &str| {
+        assert_success(&api.put("users/maker", &json!({"password": "secret", "tags": tags})));
+    };
+    let is_refused =
+        |it: &Value| it["error"].as_str().is_some_and(|it| it.contains("user 'maker'"));
+    subscribe(&mut client);
+    set_tags("policymaker");
+    let all = json!({"configure": ".*", "write": ".*", "read": ".*"});
+    assert_success(&api.put("permissions/%2F/maker", &all));
+    let upstream = json!({"value": {"uri": "amqp://", "exchange": "origin"}});
+    assert_success(&api.login("maker", "secret").put(UPSTREAM, &upstream));
+    follow(&api);
+    await_link(&api, is_running);
+    set_tags("");
+    await_link(&api, is_refused);
+    publish(node.amqp, ("origin", "order.new"), &Properties::persistent(), 0..100);
+    let lost_queues =
+        |path: &str| api.delete(&format!("loss/{path}")).json()["queue_count"].clone();
+    assert_eq!(lost_queues("policies/%2F/follow"), 0);
+    assert_success(&api.delete("policies/%2F/follow"));
+    let status = await_link(&api, |it| it["error"].to_string().contains("keeps its backlog"));
+    assert!(is_refused(&status));
+    assert_eq!(lost_queues(UPSTREAM), 1);
+    assert_eq!(ready(&mut client, "orders"), 0);
+    set_tags("policymaker");
+    take_all(&mut client, 0..100);
+}
+
+#[test]
 fn backlog_survives_an_outage_and_a_change_of_the_upstream() {
     let [(first, first_api, _), (second, ..), (mut node, api, mut client)] =
         ["twin", "twin", "here"].map(site);

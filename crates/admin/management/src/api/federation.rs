@@ -106,20 +106,11 @@ pub(crate) fn describe<'a>(
 /// The backlogs that are deleted if the metadata changes to `after`.
 pub(super) async fn loss(cx: &RequestContext, after: &State) -> Vec<QueueLoss> {
     let footprints = cx.state.locks().filter_map(|lock| Footprint::from_lock(lock));
-    let (mut remaining, mut removed) = (BTreeMap::new(), Vec::new());
-    for Footprint { link, .. } in
-        footprints.filter(|it| it.link.upstream.cleans_up && cx.can_view_vhost(it.link.vhost()))
-    {
-        let vhost = link.vhost();
-        let links = remaining.entry(vhost.clone()).or_insert_with(|| {
-            [&*cx.state, after].map(|it| federation::links(it, vhost, "").collect::<Vec<_>>())
-        });
-        if links.each_ref().map(|links| links.iter().any(|it| it.has_same_purpose(&link)))
-            == [true, false]
-        {
-            removed.push(link);
-        }
-    }
+    let removed: Vec<FederationLink> = footprints
+        .map(|it| it.link)
+        .filter(|it| it.upstream.cleans_up && cx.can_view_vhost(it.vhost()))
+        .filter(|it| it.has_both_ends(&cx.state) && !it.has_both_ends(after))
+        .collect();
     let reports = if removed.is_empty() { Vec::new() } else { shovels::collect(&*cx.node).await };
     let describe = |link: FederationLink| {
         let id = link.id();

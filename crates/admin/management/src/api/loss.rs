@@ -15,7 +15,7 @@ use admin_api::links::{ExchangeQueue, LinkSpec, SHOVEL};
 use admin_api::stats_query::StatsQuery;
 use admin_api::view::queue::{QueueState, QueueStats};
 use metadata::command::Command;
-use metadata::federation::{UPSTREAM, UPSTREAM_SET};
+use metadata::federation::UPSTREAM;
 use metadata::limits::Limits;
 use metadata::objects::queue::Queue;
 use metadata::state::State;
@@ -145,22 +145,9 @@ async fn assess(cx: &RequestContext, removal: Removal) -> ApiResult<Assessment> 
         Removal::DeleteOperatorPolicy if cx.param("component") == Some(SHOVEL) => {
             return Ok(of_shovel(cx, vhost, name).await);
         }
-        Removal::DeleteOperatorPolicy
-            if let Some(component @ (UPSTREAM | UPSTREAM_SET)) = cx.param("component") =>
-        {
-            vec![Command::DeleteParameter {
-                component: component.into(),
-                vhost: vhost.into(),
-                name: name.into(),
-            }]
-        }
-        Removal::SetOperatorPolicy if cx.param("component") == Some(UPSTREAM_SET) => {
-            let set = federation::parameter(
-                [UPSTREAM_SET, vhost, name],
-                cx.body.get("value").unwrap_or_default(),
-                None,
-            );
-            set.map(Command::PutParameter).into_iter().collect()
+        Removal::DeleteOperatorPolicy if cx.param("component") == Some(UPSTREAM) => {
+            let (component, vhost, name) = (UPSTREAM.into(), vhost.into(), name.into());
+            vec![Command::DeleteParameter { component, vhost, name }]
         }
         _ if cx.param("component").is_some_and(|it| it != "operator_policy") => Vec::new(),
         Removal::Purge if !deletion::is_partial_purge(cx, queues::find(cx, vhost, name)?) => {

@@ -174,6 +174,13 @@ impl FederationLink {
         }
     }
 
+    /// Whether the exchange and the upstream of an exchange link exist. Only deleting one of them
+    /// discards its backlog.
+    pub fn has_both_ends(&self, state: &State) -> bool {
+        state.exchange(self.vhost(), &self.name).is_some()
+            && state.parameter(UPSTREAM, self.vhost(), &self.upstream.definition.name).is_some()
+    }
+
     /// Returns why the link must not run.
     pub fn refusal(&self, state: &State) -> Option<String> {
         let is_same_vhost = self.uri().remote.is_none() && *self.uri().vhost == **self.vhost();

@@ -1,6 +1,6 @@
 //! Removes what an exchange link has declared on its upstream, once the link is no longer derived.
 //!
-//! The link first forwards its backlog, unless its upstream, its exchange or its user's rights are gone.
+//! The link first forwards its backlog, unless the user has deleted its upstream or its exchange.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,6 @@ use admin_api::links::federation::{self, FederationLink, Footprint, SUFFIXES};
 use admin_api::links::{EndpointUri, LinkProgress, LinkState, LinkStatus};
 use client_api::request::QueueDeclare;
 use metadata::command::Command;
-use metadata::federation::UPSTREAM;
 use metadata::objects::Name;
 use metadata::state::State;
 use model::refusal::code;
@@ -64,13 +63,13 @@ pub(super) fn are_namesakes(a: &FederationLink, b: &FederationLink) -> bool {
 }
 
 /// `related` has the successor and the namesakes of `old`, each with whether it is bound.
-fn plan(old: &FederationLink, can_run: bool, related: &[(FederationLink, bool)]) -> Plan {
+fn plan(old: &FederationLink, has_both_ends: bool, related: &[(FederationLink, bool)]) -> Plan {
     let is_replaced = related.iter().any(|(link, _)| link.has_same_purpose(old));
     if !is_replaced && !old.upstream.cleans_up {
         Plan::Leave
     } else if related.iter().any(|(_, is_bound)| !is_bound) {
         Plan::Wait
-    } else if is_replaced || can_run {
+    } else if has_both_ends {
         Plan::Drain
     } else {
         Plan::Delete
@@ -121,7 +120,7 @@ async fn try_retire(
     let store = &cx.gateway.metadata_store;
     store.submit(Command::barrier()).await.map_err(|refusal| refusal.text)?;
     let state = store.state();
-    let is_draining = match current_plan(cx, link, &state)? {
+    let is_draining = match current_plan(cx, link, &state) {
         // The supervisor is about to start it again.
         _ if is_derived(cx, link) => return Ok(false),
         Plan::Leave => return Ok(true),
@@ -165,6 +164,12 @@ async fn try_retire(
     }
     control.close().await;
     if !is_done {
+        if let Some(refusal) = link.refusal(&store.state()) {
+            return Err(format!(
+                "queue '{}' keeps its backlog until the link may run or its upstream is deleted: {refusal}",
+                link.source_queue()
+            ));
+        }
         drain(cx, link, status).await;
     }
     Ok(is_done)
@@ -197,10 +202,10 @@ async fn delete_locally(cx: &LinkContext, link: &FederationLink) -> Result<(), S
     cx.gateway.metadata_store.submit(delete).await.map(drop).map_err(|refusal| refusal.text)
 }
 
-fn current_plan(cx: &LinkContext, link: &FederationLink, state: &State) -> Result<Plan, String> {
+fn current_plan(cx: &LinkContext, link: &FederationLink, state: &State) -> Plan {
     let is_gone = link.uri().remote.is_none() && state.vhost(&link.uri().vhost).is_none();
     if is_gone || Footprint::load(state, link).is_none() {
-        return Ok(Plan::Leave);
+        return Plan::Leave;
     }
     let related =
         current(cx, state, link).filter(|it| it.has_same_purpose(link) || are_namesakes(it, link));
@@ -208,16 +213,10 @@ fn current_plan(cx: &LinkContext, link: &FederationLink, state: &State) -> Resul
         let is_bound = Footprint::load(state, &it).is_some_and(|saved| saved.is_bound);
         (it, is_bound)
     };
-    let can_run = state.exchange(link.vhost(), &link.name).is_some()
-        && state.parameter(UPSTREAM, link.vhost(), &link.upstream.definition.name).is_some()
-        && link.refusal(state).is_none();
-    match plan(link, can_run, &related.map(with_progress).collect::<Vec<_>>()) {
-        Plan::Drain if let Some(refusal) = link.refusal(state) => Err(refusal),
-        plan => Ok(plan),
-    }
+    plan(link, link.has_both_ends(state), &related.map(with_progress).collect::<Vec<_>>())
 }
 
-/// Runs the link until its queue is empty, its upstream fails, or one of its ends is deleted.
+/// Runs the link until its queue is empty, its upstream fails, or it may no longer drain.
 async fn drain(cx: &Arc<LinkContext>, link: &FederationLink, status: &watch::Sender<LinkStatus>) {
     status.send_modify(|status| status.progress = LinkProgress::default());
     let stop = async {
@@ -226,8 +225,10 @@ async fn drain(cx: &Arc<LinkContext>, link: &FederationLink, status: &watch::Sen
             let LinkProgress { state, backlog, pending, unforwardable_count, .. } =
                 status.borrow().progress;
             let is_empty = (backlog, pending, unforwardable_count) == (Some(0), 0, 0);
-            let plan = current_plan(cx, link, &cx.gateway.metadata_store.state());
-            if is_empty || state == LinkState::Terminated || plan != Ok(Plan::Drain) {
+            let metadata = cx.gateway.metadata_store.state();
+            let may_drain = current_plan(cx, link, &metadata) == Plan::Drain
+                && link.refusal(&metadata).is_none();
+            if is_empty || state == LinkState::Terminated || !may_drain {
                 return;
             }
         }
@@ -250,20 +251,19 @@ mod tests {
         Arc::make_mut(&mut renamed.upstream).definition.name = "other".into();
         let kept =
             link("exchange", &json!({"uri": "amqp://old", "resource-cleanup-mode": "never"}));
-        for (old, can_run, related, expected) in [
+        for (old, has_both_ends, related, expected) in [
             (&old, true, Some((&moved, false)), Plan::Wait),
             (&old, true, Some((&moved, true)), Plan::Drain),
             (&old, false, Some((&renamed, false)), Plan::Wait),
             (&old, false, Some((&renamed, true)), Plan::Delete),
             (&old, true, None, Plan::Drain),
             (&old, false, None, Plan::Delete),
-            (&old, false, Some((&moved, true)), Plan::Drain),
             (&kept, true, Some((&moved, true)), Plan::Drain),
             (&kept, true, None, Plan::Leave),
             (&kept, false, None, Plan::Leave),
         ] {
             let related = related.map(|(link, is_bound)| (link.clone(), is_bound));
-            assert_eq!(plan(old, can_run, related.as_slice()), expected);
+            assert_eq!(plan(old, has_both_ends, related.as_slice()), expected);
         }
     }
 }
