@@ -126,8 +126,9 @@ golden: build-deps ## write the golden archives of a new release into tests/gold
 	cargo build --locked --workspace --bin leveret --bin leveretctl --bin write-golden
 	LEVERET_BIN=$(target)/debug/leveret unshare --map-root-user --uts sh -c 'hostname localhost && exec $(target)/debug/write-golden'
 
-bench: $(if $(LEVERET_BIN_DIR),,build) ## write docs/benchmarks.md, or run one SUITE: compare, work-queues or scale; see scripts/bench*.sh
+bench: $(if $(LEVERET_BIN_DIR),,build) ## write docs/benchmarks.md, or run one SUITE: compare, features, work-queues or scale; see scripts/bench*.sh
 	$(if $(call selected,compare,compare),scripts/bench.sh)
+	$(if $(call selected,features,features),scripts/bench-features.sh)
 	$(if $(call selected,work-queues,work-queues),scripts/bench-work-queues.sh)
 	$(if $(call selected,scale),scripts/bench-scale.sh)
 

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Sourced by bench.sh and bench-scale.sh: starts and stops Leveret nodes on the loopback interface.
+# Sourced by the benchmark scripts: starts and stops Leveret nodes on the loopback interface.
 #   LEVERET_BIN_DIR  directory with leveret and leveret-perf (default: target/release)
 #   BENCH_PORT       first of 200 ports to use (default: 26720, below the ephemeral range)
 #   BENCH_DATA       parent of the data directories; not on tmpfs, where fsync is free

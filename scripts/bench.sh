@@ -10,7 +10,8 @@
 #   ROUNDS, SECONDS_EACH                rounds (3) and seconds of publishing per run (3)
 #   ONLY                                regular expression for names such as quorum/steady-1000
 #   BENCH_OUT                           directory of the page (docs)
-# `make bench` also runs bench-work-queues.sh; with SUITE=compare, it keeps that section of the page.
+# `make bench` also runs bench-features.sh and bench-work-queues.sh; with SUITE=compare, it keeps their
+# sections of the page.
 # To write the page again without measuring: leveret-perf render target/bench.json --out docs
 set -euo pipefail
 cd "$(dirname "$0")/.."

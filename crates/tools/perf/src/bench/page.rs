@@ -12,11 +12,11 @@ use super::workloads::{self, OPERATIONS, THROUGHPUT, Workload, named};
 
 const PAGE: &str = "benchmarks.md";
 const CHART: &str = "images/benchmarks.svg";
-/// Starts the last section, which `bench-work-queues.sh` writes.
-const WORK_QUEUES: &str = "\n## Work queues\n";
+/// Starts the sections that other scripts write.
+const FEATURES: &str = "\n## Protocols and features\n";
 
-/// Writes `benchmarks.md` and `images/benchmarks.svg` in the directory `out`. It keeps the section
-/// on work queues of an existing page.
+/// Writes `benchmarks.md` and `images/benchmarks.svg` in the directory `out`. It keeps the sections
+/// of an existing page that other scripts write.
 pub fn render(results: &Path, out: &Path) -> Result<()> {
     let load = || anyhow::Ok(serde_json::from_slice::<Results>(&fs::read(results)?)?);
     let results = load().with_context(|| format!("cannot read {}", results.display()))?;
@@ -79,7 +79,7 @@ fn compose(results: &Results, old_page: &str) -> String {
         conditions = join(conditions, "\n"),
         options = join(options, "\n"),
     );
-    page + old_page.find(WORK_QUEUES).map_or("", |start| old_page.split_at(start).1)
+    page + old_page.find(FEATURES).map_or("", |start| old_page.split_at(start).1)
 }
 
 fn join(parts: impl Iterator<Item = String>, separator: &str) -> String {
@@ -123,9 +123,9 @@ mod tests {
     }
 
     #[test]
-    fn section_on_work_queues_is_kept() {
-        let page = compose(&results(), "# Old\n\n## Work queues\n\nFigures.\n");
-        assert_eq!(page, compose(&results(), "") + "\n## Work queues\n\nFigures.\n");
+    fn sections_of_other_scripts_are_kept() {
+        let page = compose(&results(), "# Old\n\n## Protocols and features\n\nFigures.\n");
+        assert_eq!(page, compose(&results(), "") + "\n## Protocols and features\n\nFigures.\n");
     }
 
     #[test]
