@@ -24,6 +24,9 @@ pub struct StatsQuery {
     /// [`NodeReport::queue_sums`](crate::view::report::NodeReport::queue_sums), in place of `queues`.
     #[serde(default)]
     pub queue_sums: bool,
+    /// [`NodeReport::queue_counts`](crate::view::report::NodeReport::queue_counts), in place of `queues`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub queue_counts: bool,
     /// Connections, and the traffic of each virtual host.
     pub connections: bool,
     /// Only the connections with these names. Like the next two fields, it only saves work: a node
@@ -68,7 +71,7 @@ impl ClientDetail {
 }
 
 impl StatsQuery {
-    /// Everything except `consumers`, `exchanges`, `queue_sums` and `head_timestamps`.
+    /// Everything except `consumers`, `exchanges`, `head_timestamps`, and the sums and counts of queues.
     pub const ALL: Self = Self {
         cluster_wide: true,
         queues: true,
@@ -77,6 +80,7 @@ impl StatsQuery {
         only_queue: None,
         only_queues: None,
         queue_sums: false,
+        queue_counts: false,
         connections: true,
         only_connections: None,
         only_user: None,
@@ -101,6 +105,8 @@ impl StatsQuery {
     /// Sums over queues and connections.
     pub const SUMS: Self =
         Self { queue_sums: true, client_detail: ClientDetail::Sums, ..Self::CHANNELS };
+
+    pub const QUEUE_COUNTS: Self = Self { queue_counts: true, exchanges: false, ..Self::EXCHANGES };
 
     /// One connection and its channels.
     pub fn connection(name: &str) -> Self {

@@ -63,7 +63,14 @@ pub struct QueueSums {
     pub disk_writes: u64,
 }
 
+/// The messages of a queue in any state, the ready ones, the unsettled ones, and its consumers.
+pub type QueueCounts = [u64; 4];
+
 impl QueueGauges {
+    pub fn counts(&self) -> QueueCounts {
+        [self.sums.messages, self.sums.ready, self.sums.unsettled, self.sums.consumers]
+    }
+
     pub fn add(&mut self, other: &Self) {
         let oldest = |a: Option<u64>, b: Option<u64>| a.into_iter().chain(b).min();
         self.sums += other.sums;

@@ -142,11 +142,13 @@ impl Node {
             inbox.post(Batch::single(Command::ViewAll { scope: scope.clone(), reply_tx }));
             receivers.push(reply_rx);
         }
-        let ShardView { queues: mut views, mut sums, mut deleted } = ShardView::default();
+        let ShardView { queues: mut views, mut sums, mut counts, mut deleted } =
+            ShardView::default();
         for reply_rx in receivers {
             if let Ok(mut shard) = reply_rx.await {
                 deleted.append(&mut shard.deleted);
                 sums.append(&mut shard.sums);
+                counts.append(&mut shard.counts);
                 if views.is_empty() {
                     views = shard.queues;
                 } else {
@@ -164,7 +166,7 @@ impl Node {
             }
             is_same
         });
-        ShardView { queues: views, sums, deleted }
+        ShardView { queues: views, sums, counts, deleted }
     }
 }
 

@@ -533,6 +533,10 @@ impl QueueType for ClassicQueues {
         Some(self.queues.get(&id)?.state_machine.wants_messages())
     }
 
+    fn is_outrun(&mut self, now: Timestamp, id: QueueId) -> bool {
+        self.queues.get_mut(&id).is_some_and(|queue| queue.state_machine.is_outrun(now))
+    }
+
     fn deleted_views(&self, cx: &ShardContext) -> Vec<(Arc<str>, QueueView)> {
         let views = self.deleted.values().filter_map(|deleted| match deleted {
             Stopping(queue) | Removed(queue) => Some((queue.spec.vhost.clone(), queue.view(cx))),

@@ -167,25 +167,37 @@ impl InFlightBytes {
 
     /// Adds bytes that were posted to a shard.
     pub fn add(&self, bytes: usize) {
-        self.bytes.fetch_add(bytes, Ordering::AcqRel);
+        self.block(bytes);
         if let Some(vhost) = self.vhost.get() {
             vhost.in_flight.fetch_add(bytes, Ordering::Relaxed);
         }
     }
 
-    /// Subtracts the bytes of completed publishes and wakes the connection if it is waiting.
-    pub fn release(&self, bytes: usize) {
+    /// Occupies a part of this connection's window, without narrowing those of others.
+    pub(crate) fn block(&self, bytes: usize) {
+        self.bytes.fetch_add(bytes, Ordering::AcqRel);
+    }
+
+    /// Undoes [`Self::block`], and wakes the connection if it is waiting.
+    pub(crate) fn unblock(&self, bytes: usize) {
         let left = self.bytes.fetch_sub(bytes, Ordering::SeqCst) - bytes;
-        if let Some(vhost) = self.vhost.get() {
-            vhost.in_flight.fetch_sub(bytes, Ordering::Relaxed);
-            if self.stalled.load(Ordering::Relaxed) > left {
-                let before = self.stalled.fetch_min(left, Ordering::Relaxed);
-                vhost.stalled.fetch_sub(before.saturating_sub(left), Ordering::Relaxed);
-            }
+        if let Some(vhost) = self.vhost.get()
+            && self.stalled.load(Ordering::Relaxed) > left
+        {
+            let before = self.stalled.fetch_min(left, Ordering::Relaxed);
+            vhost.stalled.fetch_sub(before.saturating_sub(left), Ordering::Relaxed);
         }
         if self.waiting.swap(false, Ordering::SeqCst) {
             self.released.notify_one();
         }
+    }
+
+    /// Subtracts the bytes of completed publishes.
+    pub fn release(&self, bytes: usize) {
+        if let Some(vhost) = self.vhost.get() {
+            vhost.in_flight.fetch_sub(bytes, Ordering::Relaxed);
+        }
+        self.unblock(bytes);
     }
 
     pub fn bytes(&self) -> usize {
@@ -202,7 +214,7 @@ impl InFlightBytes {
     pub async fn wait_below(&self, limit: usize) {
         while self.bytes() >= limit {
             // `SeqCst` on both sides prevents a lost wake-up: either this load sees the lower
-            // count, or `release` sees the flag.
+            // count, or `unblock` sees the flag.
             self.waiting.store(true, Ordering::SeqCst);
             if self.bytes.load(Ordering::SeqCst) < limit {
                 return;

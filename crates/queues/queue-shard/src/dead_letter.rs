@@ -66,7 +66,7 @@ pub(crate) fn build_dead_letter(
         None => original_keys.iter().cloned().chain(extra_keys.bcc).collect(),
     };
 
-    let earlier = || death_entries(old_headers).filter(|_| message.is_dead_lettered());
+    let earlier = || death_entries(if message.is_dead_lettered() { old_headers } else { &[] });
     let newest = match earlier().find(|entry| matches_death(entry, death)) {
         Some(entry) => increment_count(&table::without_key(entry, MOVED_FIELD)),
         None => new_entry(message, &original_keys, &properties, death),

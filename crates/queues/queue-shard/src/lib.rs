@@ -33,6 +33,7 @@ pub mod demand;
 pub mod discards;
 pub mod emptied;
 pub mod event_sink;
+mod floods;
 pub mod forwarder;
 pub mod groups;
 pub mod head_timestamp;

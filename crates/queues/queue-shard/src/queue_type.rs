@@ -6,6 +6,7 @@ use std::sync::Arc;
 use journal::op::Lsn;
 use model::flow::FlowCause;
 use model::id::{QueueId, Seq};
+use model::time::Timestamp;
 
 use crate::command::{ConfirmTarget, Enqueue, QueueOp, ShardEvent};
 use crate::connection_handle::ConnectionHandle;
@@ -70,6 +71,11 @@ pub trait QueueType: fmt::Debug + Send {
 
     /// See [`queue_core::queue::Queue::wants_messages`]. `None` unless this node leads or hosts the queue.
     fn wants_messages(&self, id: QueueId) -> Option<bool>;
+
+    /// See [`queue_core::queue::Queue::is_outrun`]. Asked only of the type whose queues have no log.
+    fn is_outrun(&mut self, _: Timestamp, _: QueueId) -> bool {
+        false
+    }
 
     /// See [`ShardView::deleted`](crate::view::ShardView::deleted).
     fn deleted_views(&self, _: &ShardContext) -> Vec<(Arc<str>, QueueView)> {

@@ -16,6 +16,7 @@ use crate::command::{self, Batch, Command, ConfirmTarget, QueueOp, ShardEvent};
 use crate::confirms::{ConfirmQueue, PendingConfirms};
 use crate::context::ShardContext;
 use crate::demand::DemandWatch;
+use crate::floods::{self, Floods};
 use crate::memory::PoolKind;
 use crate::queue_type::{Enqueued, Publisher, QueueType};
 use crate::rpc::command::QueueCommand;
@@ -46,6 +47,7 @@ pub struct Shard {
     confirms: ConfirmQueue,
     /// Each waits until its LSN is durable; see [`ShardContext::batch_replies`].
     replies: VecDeque<(Lsn, (ReplyTo, Reply))>,
+    floods: Floods,
     demand: DemandWatch,
     sums: RunningSums,
     submitted_lsn: Lsn,
@@ -62,6 +64,7 @@ impl Shard {
             type_indexes: HashMap::new(),
             confirms: ConfirmQueue::default(),
             replies: VecDeque::new(),
+            floods: Floods::default(),
             demand: DemandWatch::default(),
             sums: RunningSums::default(),
             submitted_lsn: Lsn::default(),
@@ -121,7 +124,8 @@ impl Shard {
             let poll_at = (!self.replies.is_empty()).then(|| self.cx.now + POLL_INTERVAL);
             let first = self.cx.deadlines.first().map(|(deadline, _)| *deadline);
             // Setting a timer can cost a system call, so an earlier one is left to expire.
-            if let Some(deadline) = first.into_iter().chain(poll_at).min()
+            if let Some(deadline) =
+                [first, poll_at, self.floods.deadline()].into_iter().flatten().min()
                 && timer_at.is_none_or(|at| deadline < at || at <= self.cx.now)
             {
                 let wait = deadline.0.saturating_sub(self.cx.journal.now().0);
@@ -193,6 +197,7 @@ impl Shard {
             queues.on_batch_end();
         }
         self.send_confirms();
+        self.floods.release(self.cx.now, |id| self.types[LOCAL_TYPE].is_outrun(self.cx.now, id));
         self.cx.outboxes.flush();
         self.cx.totals.add(&mut self.cx.pending_counters);
         processed
@@ -202,7 +207,7 @@ impl Shard {
     pub fn apply_commands(&mut self, batch: Batch) {
         let Batch { connection, bytes, commands } = batch;
         let mut pending = PendingConfirms { connection, bytes, ..PendingConfirms::default() };
-        let mut needs_sync = false;
+        let (mut needs_sync, mut target_queue) = (false, None);
         for command in commands {
             match command {
                 Command::Publish(mut enqueue) => {
@@ -211,7 +216,7 @@ impl Shard {
                     }
                     let connection = pending.connection.as_ref();
                     let publisher = Publisher { connection, is_charged: bytes > 0 };
-                    let index = self.type_index(enqueue.queue);
+                    let index = self.type_index(*target_queue.insert(enqueue.queue));
                     match self.types[index].publish(&mut self.cx, publisher, enqueue) {
                         Enqueued::Decided { target, refusal, needs_sync: durable } => {
                             needs_sync |= durable;
@@ -238,6 +243,13 @@ impl Shard {
                 }
                 Command::Stop { reply_tx } => self.stop_reply = Some(reply_tx),
             }
+        }
+        if pending.bytes >= floods::MIN_BATCH_BYTES
+            && !pending.has_recipients()
+            && let Some((id, publisher)) = target_queue.zip(pending.connection.as_ref())
+            && self.types[LOCAL_TYPE].is_outrun(self.cx.now, id)
+        {
+            self.floods.hold(self.cx.now, id, publisher, pending.bytes);
         }
         if pending.bytes > 0 || pending.has_recipients() {
             self.cx.batch_confirms.push((pending, needs_sync));
@@ -305,9 +317,11 @@ impl Shard {
         let mut ids: Vec<QueueId> = match scope {
             Scope::All => all(),
             Scope::Only(ids) => ids.to_vec(),
-            Scope::Sums => {
+            Scope::Sums | Scope::Counts => {
                 cx.dirty.iter().for_each(|id| sums.on_changed(*id));
-                return sums.view((&cx.router.state(), cx.now), all, view);
+                let view = sums.view((&cx.router.state(), cx.now), all, view);
+                let counts = matches!(scope, Scope::Counts).then(|| sums.counts());
+                return ShardView { counts: counts.unwrap_or_default(), ..view };
             }
         };
         // Views are large, so sort the IDs instead.
@@ -315,7 +329,7 @@ impl Shard {
         let mut queues = Vec::with_capacity(ids.len());
         queues.extend(ids.into_iter().filter_map(view));
         let deleted = types.iter().flat_map(|queues| queues.deleted_views(cx)).collect();
-        ShardView { queues, sums: Vec::new(), deleted }
+        ShardView { queues, deleted, ..ShardView::default() }
     }
 
     /// Ticks the queues whose deadlines have passed.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use metadata::state::State;
-use model::gauges::QueueGauges;
+use model::gauges::{QueueCounts, QueueGauges};
 use model::id::QueueId;
 use model::time::Timestamp;
 
@@ -72,6 +72,11 @@ impl RunningSums {
             }
             sums.into_iter().map(|(vhost, sum)| (Arc::clone(vhost), sum)).collect()
         });
-        ShardView { queues, sums: sums.clone(), deleted: Vec::new() }
+        ShardView { queues, sums: sums.clone(), ..ShardView::default() }
+    }
+
+    /// The queues in the sums of the last view.
+    pub(crate) fn counts(&self) -> Vec<(QueueId, QueueCounts)> {
+        self.rows.iter().map(|(id, (_, gauges))| (*id, gauges.counts())).collect()
     }
 }

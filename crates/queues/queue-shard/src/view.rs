@@ -5,7 +5,7 @@ use std::sync::Arc;
 use amq_protocol_types::FieldTable;
 use client_api::request::ChannelId;
 use model::balance::Balance;
-use model::gauges::{QueueGauges, QueueSums};
+use model::gauges::{QueueCounts, QueueGauges, QueueSums};
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId};
 use model::scheduling::{GroupTotals, WaitReason};
 use model::settings::Deduplication;
@@ -256,6 +256,8 @@ pub enum Scope {
     /// Views only of leaderless replicas and of the broker's own queues, and sums of the others. The
     /// cost depends on the number of queues that have changed.
     Sums,
+    /// Like `Sums`, with the counts of each queue in a sum.
+    Counts,
 }
 
 /// The statistics of a shard's queues.
@@ -265,6 +267,8 @@ pub struct ShardView {
     pub queues: Vec<QueueView>,
     /// See [`Scope::Sums`]. Several shards can have a sum for one virtual host.
     pub sums: Vec<(Arc<str>, QueueGauges)>,
+    /// See [`Scope::Counts`].
+    pub counts: Vec<(QueueId, QueueCounts)>,
     /// Deleted queues that are still forwarding dead letters, with their virtual hosts.
     pub deleted: Vec<(Arc<str>, QueueView)>,
 }

@@ -1,5 +1,6 @@
 //! `/queues`.
 
+mod counts;
 mod row;
 pub(super) mod settings;
 
@@ -26,7 +27,7 @@ use super::loss::Removal;
 use super::router::{Route, handler};
 use crate::history::readings::Object;
 use crate::http::error::{ApiError, ApiResult};
-use crate::http::object::{Joined, ListItem as _};
+use crate::http::object::{Joined, ListItem};
 use crate::http::range::RangeParams;
 use crate::http::response::ApiResponse;
 use crate::http::{self, list, table};
@@ -104,6 +105,13 @@ async fn list(cx: RequestContext) -> ApiResult {
     };
     let listed = page.as_ref().map_or(&queues, |(page, _)| page);
     let is_subset = page.is_some() || listed.len() < cx.state.all_queues().count() / 2;
+    if with_stats
+        && !is_subset
+        && let Some(rows) = counts::rows(&cx, &queues).await
+    {
+        let (rows, envelope) = list::select(rows, &cx.query, ListItem::select, |_| 0)?;
+        return envelope.respond(rows.into_iter().map(Ok));
+    }
     let only_queues = is_subset.then(|| listed.iter().map(|queue| queue.id.0).collect());
     // Needed even without statistics: the metadata does not record which node leads a queue or
     // which members are online.

@@ -45,7 +45,7 @@ impl<'q> Columns<'q> {
     pub fn of(&self, item: &impl Serialize) -> Value {
         let mut selector = Selector { columns: self, key: None, fields: None };
         let fields = item.serialize(&mut selector).ok().and(selector.fields);
-        self.project(fields.map_or_else(|| json!(item), Value::Object))
+        fields.map_or_else(|| self.project(json!(item)), Value::Object)
     }
 
     /// Keeps only the selected fields. Arrays are projected element by element.
@@ -57,19 +57,21 @@ impl<'q> Columns<'q> {
             Value::Object(object) => object,
             other => return other,
         };
-        let mut projected = Map::new();
-        for (key, value) in object {
-            let Some(field) = self.fields.get(key.as_str()) else { continue };
-            if field.is_whole {
-                projected.insert(key, value);
-            } else if matches!(value, Value::Object(_) | Value::Array(_)) {
-                let value = field.project(value);
-                if value != Value::Object(Map::new()) {
-                    projected.insert(key, value);
-                }
+        let select = |(key, value): (String, Value)| {
+            self.fields.get(key.as_str())?.keep(value).map(|value| (key, value))
+        };
+        Value::Object(object.into_iter().filter_map(select).collect())
+    }
+
+    /// What remains of the value of this field.
+    fn keep(&self, value: Value) -> Option<Value> {
+        match value {
+            _ if self.is_whole => Some(value),
+            Value::Object(_) | Value::Array(_) => {
+                Some(self.project(value)).filter(|it| *it != json!({}))
             }
+            _ => None,
         }
-        Value::Object(projected)
     }
 }
 
@@ -81,7 +83,7 @@ fn length_bit(key: &str) -> u64 {
 struct Selector<'a> {
     columns: &'a Columns<'a>,
     /// The last key, if it is selected.
-    key: Option<&'a str>,
+    key: Option<(&'a &'a str, &'a Columns<'a>)>,
     fields: Option<Map<String, Value>>,
 }
 
@@ -110,7 +112,7 @@ impl Serializer for &mut Selector<'_> {
     #[inline]
     fn serialize_str(self, key: &str) -> Result<(), Error> {
         let fields = (self.columns.lengths & length_bit(key) != 0).then_some(&self.columns.fields);
-        self.key = fields.and_then(|it| it.get_key_value(key)).map(|(key, _)| *key);
+        self.key = fields.and_then(|it| it.get_key_value(key));
         Ok(())
     }
 
@@ -154,8 +156,8 @@ impl SerializeMap for &mut Selector<'_> {
 
     #[inline]
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
-        if let (Some(key), Some(fields)) = (self.key, &mut self.fields) {
-            fields.insert(key.to_owned(), serde_json::to_value(value)?);
+        if let (Some((&key, field)), Some(fields)) = (self.key, &mut self.fields) {
+            fields.extend(field.keep(serde_json::to_value(value)?).map(|it| (key.to_owned(), it)));
         }
         Ok(())
     }

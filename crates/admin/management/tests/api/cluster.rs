@@ -195,6 +195,28 @@ async fn queue_sums_are_used_only_if_complete_and_disjoint() {
 }
 
 #[tokio::test]
+async fn counts_are_used_only_if_one_node_reports_each_queue() {
+    let (api, queue) = setup_cluster();
+    let path = "queues?columns=name,vhost,type,durable,messages,messages_ready,consumers\
+                ,messages_unacknowledged&sort=consumers";
+    let row = |[messages, ready, unsettled, consumers]: [u64; 4]| {
+        json!([{
+            "name": "q", "vhost": "/", "type": "quorum", "durable": true, "messages": messages,
+            "messages_ready": ready, "messages_unacknowledged": unsettled, "consumers": consumers,
+        }])
+    };
+    assert_eq!(api.get(path).await.json, row([5, 5, 0, 1]), "no node sends counts");
+    let report =
+        |id| NodeReport { queue_counts: vec![(queue, [9, 6, 3, 2])], ..NodeReport::empty(id) };
+    api.node.add_node("leveret@third", report(THIRD));
+    assert_eq!(api.get(path).await.json, row([9, 6, 3, 2]));
+    let with_state = api.get("queues?columns=messages,state").await.json;
+    assert_eq!(with_state, json!([{"messages": 5, "state": "running"}]));
+    api.node.add_node("leveret@fourth", report(NodeId(400)));
+    assert_eq!(api.get(path).await.json, row([5, 5, 0, 1]), "two nodes claim the queue");
+}
+
+#[tokio::test]
 async fn queue_state_reflects_missing_majority_or_leader() {
     let api = test_api();
     let queue = api.node.declare_quorum_queue("q", &[LOCAL_ID, SECOND, THIRD]);

@@ -74,9 +74,7 @@ pub(crate) async fn node_report(node: &Node, query: &StatsQuery) -> NodeReport {
 
 /// The input of a report. Unlike the report, it contains no copies of the arguments of consumers.
 pub(super) struct Views {
-    queues: Vec<QueueView>,
-    /// Those of the other queues; see [`Scope::Sums`].
-    sums: Vec<(Name, QueueGauges)>,
+    shards: ShardView,
     clients: Clients,
 }
 
@@ -84,33 +82,36 @@ pub(super) async fn collect_views(node: &Node, query: &StatsQuery) -> Views {
     let queues = async {
         let scope = match (query.queues, query.queue_sums) {
             (true, _) => query.selected_queues().map_or(Scope::All, |it| Scope::Only(it.into())),
+            (false, _) if query.queue_counts => Scope::Counts,
             (false, true) => Scope::Sums,
             (false, false) => return ShardView::default(),
         };
         let _turn = node.report_turns.for_views(&share_name(node, query)).await;
         node.local_view(scope).await
     };
-    let (ShardView { mut queues, sums, .. }, clients) =
-        tokio::join!(queues, clients::describe(node, query));
+    let (mut shards, clients) = tokio::join!(queues, clients::describe(node, query));
     if query.head_timestamps {
         let load = async {
-            for view in &mut queues {
+            for view in &mut shards.queues {
                 view.head_timestamp.load().await;
             }
         };
         // Results are cached, so the next request continues where this one stops.
         drop(tokio::time::timeout(DETAILS_TIMEOUT, load).await);
     }
-    Views { queues, sums, clients }
+    Views { shards, clients }
 }
 
 impl Views {
     pub(super) fn into_report(self, node: &Node, query: &StatsQuery) -> NodeReport {
-        let Self { mut queues, sums, clients } = self;
+        let Self { shards: ShardView { mut queues, sums, mut counts, .. }, clients } = self;
         let now = clock::now();
         let to_report = |view| queue_report(node, view, query, now);
         let leaderless: Vec<_> =
             queues.extract_if(.., |it| it.is_hearsay()).map(to_report).collect();
+        if query.queue_counts {
+            counts.extend(queues.drain(..).map(|view| (view.id, view.gauges(now).counts())));
+        }
         let (by_vhost, queue_gauges) =
             if query.queue_sums { add_up(node, sums, &queues) } else { <_>::default() };
         let queue_sums = by_vhost.iter().map(|(vhost, sums)| QueueSum::new(vhost, sums));
@@ -121,6 +122,7 @@ impl Views {
             queues: queues.into_iter().map(to_report).collect(),
             queue_sums: (query.queue_sums && leaderless.is_empty()).then(|| queue_sums.collect()),
             queue_gauges,
+            queue_counts: counts,
             leaderless,
             members: member_reports(node, query),
             connections: clients.connections,

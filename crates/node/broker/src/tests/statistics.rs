@@ -42,6 +42,22 @@ async fn sums_replace_individual_queues() {
 }
 
 #[tokio::test]
+async fn counts_follow_each_change() {
+    let (fixture, backend) = start().await;
+    let [a, b, c] = ["a", "b", "c"].map(|name| fixture.queue_id(name).unwrap());
+    let counts = async || {
+        let mut report = backend.collect_reports(StatsQuery::QUEUE_COUNTS).await.remove(0);
+        assert!(report.queues.is_empty());
+        report.queue_counts.sort_unstable();
+        report.queue_counts
+    };
+    assert_eq!(counts().await, [a, b, c].map(|id| (id, [1, 1, 0, 0])));
+    let mut client = fixture.client().await;
+    client.consume("b", false, 1).await;
+    assert_eq!(counts().await, [(a, [1, 1, 0, 0]), (b, [1, 0, 1, 1]), (c, [1, 1, 0, 0])]);
+}
+
+#[tokio::test]
 async fn consumers_are_always_counted_but_listed_only_on_request() {
     let (fixture, backend) = start().await;
     let mut client = fixture.client().await;

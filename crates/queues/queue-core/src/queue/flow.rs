@@ -38,6 +38,13 @@ impl Queue {
         self.consumers.next().is_some()
     }
 
+    /// Whether messages wait only because the window of a consumer that keeps reading is full.
+    pub fn is_outrun(&mut self, now: Timestamp) -> bool {
+        self.ready_count() > 0
+            && !self.has_available_consumer()
+            && self.consumers.next_for_burst(now).is_some()
+    }
+
     /// Whether further deliveries to `consumer` depend on a [`Command::Sent`].
     ///
     /// [`Command::Sent`]: crate::command::Command::Sent
