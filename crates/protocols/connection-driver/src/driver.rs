@@ -38,9 +38,9 @@ use crate::read_ahead::ReadAhead;
 use crate::session::Session;
 use crate::websocket::{self, Closure, WebSocket};
 
-/// The read size after a pause, which keeps idle connections small.
+/// The read size at first and after a pause, which keeps idle connections small.
 const IDLE_READ_BYTES: usize = 512;
-/// The initial read size.
+/// The least read size after a burst.
 const MIN_READ_BYTES: usize = 4 * 1024;
 /// The read size under load.
 const MAX_READ_BYTES: usize = 128 * 1024;
@@ -72,6 +72,9 @@ const EVENTS_PER_TIME_CHECK: usize = 16;
 const MAX_WRITE_SLICES: usize = 64;
 /// How often buffer capacity left over from a burst is released.
 const TRIM_INTERVAL_MS: u64 = 1000;
+/// Until it has transferred this much, a connection trims after each batch, because thousands of
+/// clients can connect and subscribe within one interval.
+const SETUP_BYTES: u64 = 4 * 1024;
 /// The timer also fires at each multiple of this, so that a distant deadline cannot overflow it.
 const MAX_SLEEP_MS: u64 = 365 * 24 * 60 * 60 * 1000;
 /// Time allowed for writing the remaining output of a closed session.
@@ -145,7 +148,7 @@ where
         mailbox,
         input: BytesMut::new(),
         backpressured: false,
-        read_size: MIN_READ_BYTES,
+        read_size: IDLE_READ_BYTES,
         read_at: Instant::now(),
         read_total: 0,
         read_total_at_yield: 0,
@@ -243,8 +246,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
             if now >= self.trim_at {
                 self.trim_at = now + TRIM_INTERVAL_MS;
                 self.trim();
-            } else if is_idle {
-                // Waking up for that later would make the connection count as active again.
+            } else if is_idle || self.read_total + self.socket.written_total < SETUP_BYTES {
+                // Waking up for that later would make an idle connection count as active again.
                 self.trim();
             }
             let deadline = self.memory.on_tick(&mut *self.session, &self.mailbox);
