@@ -176,19 +176,29 @@ impl<'a> Value<'a> {
     }
 }
 
+/// Every search for a header passes all values before it, so the commonest type needs no call.
+#[inline]
 fn read_value<'a>(reader: &mut Reader<'a>) -> Result<Value<'a>, TableError> {
     let tag = reader.u8()?;
-    let bytes = match tag {
-        b'V' => reader.take(0)?,
-        b't' | b'b' | b'B' => reader.take(1)?,
-        b's' | b'U' | b'u' => reader.take(2)?,
-        b'I' | b'i' | b'f' => reader.take(4)?,
-        b'D' => reader.take(5)?,
-        b'l' | b'L' | b'T' | b'd' => reader.take(8)?,
-        b'S' | b'x' | b'A' | b'F' => reader.long_bytes()?,
+    let length = if tag == b'S' { None } else { fixed_length(tag)? };
+    Ok(Value {
+        tag,
+        bytes: if let Some(it) = length { reader.take(it)? } else { reader.long_bytes()? },
+    })
+}
+
+/// `None` for a type whose values start with their length.
+fn fixed_length(tag: u8) -> Result<Option<usize>, TableError> {
+    Ok(Some(match tag {
+        b'V' => 0,
+        b't' | b'b' | b'B' => 1,
+        b's' | b'U' | b'u' => 2,
+        b'I' | b'i' | b'f' => 4,
+        b'D' => 5,
+        b'l' | b'L' | b'T' | b'd' => 8,
+        b'S' | b'x' | b'A' | b'F' => return Ok(None),
         tag => return Err(TableError::UnknownTag { tag }),
-    };
-    Ok(Value { tag, bytes })
+    }))
 }
 
 /// Iterates over table entries without allocating, stopping at the first malformed entry.

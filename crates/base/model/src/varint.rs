@@ -23,15 +23,13 @@ pub fn put_delta(out: &mut Vec<u8>, delta: u64) {
 #[inline]
 pub fn take(bytes: &mut &[u8]) -> Option<u64> {
     let mut value = 0;
-    for shift in (0..64).step_by(7) {
-        let byte = *bytes.split_off_first()?;
-        let bits = u64::from(byte & 0x7f);
-        if bits << shift >> shift != bits {
-            return None;
-        }
-        value |= bits << shift;
+    for index in 0..MAX_LEN {
+        let byte = *bytes.get(index)?;
+        value |= u64::from(byte & 0x7f) << (7 * index);
         if byte < 0x80 {
-            return Some(value);
+            *bytes = &bytes[index + 1..];
+            // The last possible byte has room for one bit.
+            return (index + 1 < MAX_LEN || byte <= 1).then_some(value);
         }
     }
     None

@@ -31,7 +31,7 @@ pub(crate) const MAX_SIZE: i64 = 10_000_000;
 pub(crate) const MAX_TTL_MS: i64 = 10 * 365 * 24 * 3600 * 1000;
 
 fn policy_key(argument: &str) -> &str {
-    argument.trim_start_matches("x-")
+    argument.strip_prefix("x-").unwrap_or(argument)
 }
 
 /// The plugin for RabbitMQ also accepts a string, and clients rely on that.

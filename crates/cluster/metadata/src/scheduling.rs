@@ -120,7 +120,7 @@ impl Key {
     }
 
     pub(crate) fn name(&self) -> &'static str {
-        self.argument.trim_start_matches("x-")
+        self.argument.strip_prefix("x-").unwrap_or(self.argument)
     }
 
     pub(crate) fn is_for_groups(&self) -> bool {

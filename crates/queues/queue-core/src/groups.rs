@@ -387,7 +387,9 @@ impl Groups {
         self.turns += 1;
         let (now, turn, rate) = (self.now, self.turns, self.rules.rate);
         self.update(id, |group| {
-            if let Ok(index) = group.ready.binary_search(&seq) {
+            // A search would load several cache lines, and the first message is the usual one.
+            let first = (group.ready.front() == Some(&seq)).then_some(0);
+            if let Some(index) = first.or_else(|| group.ready.binary_search(&seq).ok()) {
                 group.ready.remove(index);
                 group.bytes -= u64::from(message.bytes);
                 shrink_if_sparse(&mut group.ready);

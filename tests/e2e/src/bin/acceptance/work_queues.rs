@@ -321,8 +321,7 @@ fn throughput(count: usize, drains: bool) -> Measurement {
         count as f64 / elapsed.as_secs_f64()
     });
     let percent = 100.0 * grouped / plain;
-    // Each removal from the middle of a backlog encodes a block of the packed indexes again.
-    let required = if drains { 25.0 } else { 40.0 };
+    let required = 40.0;
     Measurement {
         summary: format!(
             "{} of {count} messages: {plain:.0}/s without groups, {grouped:.0}/s with {KEYS} keys, \
