@@ -46,11 +46,28 @@ def headers_exchange(session: Session) -> None:
     flow(session, None, "amq.headers", lambda number: {"shop": f"s{number % 100}"})
 
 
-def plugin_exchange(session: Session, kind: str, arguments: Table, key: str) -> None:
+def delayed(session: Session) -> None:
     session.declare("q")
-    session.channel.exchange_declare("x", kind, durable=True, arguments=arguments)
-    session.channel.queue_bind("q", "x", key)
+    arguments = {"x-delayed-type": "direct"}
+    session.channel.exchange_declare("x", "x-delayed-message", durable=True, arguments=arguments)
+    session.channel.queue_bind("q", "x", "q")
     flow(session, None, "x", lambda number: {"x-delay": 100 + number % 400})
+
+
+def consistent_hash(session: Session) -> None:
+    def is_done() -> bool:
+        queues = (session.channel.queue_declare(name, passive=True) for name in names)
+        return bool(sum(queue.method.message_count for queue in queues) == MESSAGES)
+
+    names = [f"q{number}" for number in range(10)]
+    arguments = {"hash-property": "message_id"}
+    session.channel.exchange_declare("x", "x-consistent-hash", durable=True, arguments=arguments)
+    for name in names:
+        session.declare(name)
+        session.channel.queue_bind(name, "x", "1")
+    with session.timed(MESSAGES):
+        session.publish(MESSAGES, "x")
+        wait_until("all messages have arrived", is_done)
 
 
 def transaction(session: Session) -> None:
@@ -97,7 +114,12 @@ def filtered_stream(session: Session) -> None:
     session.publish(MESSAGES, headers=lambda number: {"x-stream-filter-value": f"v{number % 100}"})
     session.publish(1, headers=lambda _: {"x-stream-filter-value": "last"})
     with session.timed(MESSAGES):
-        session.consume(1, arguments={"x-stream-offset": "first", "x-stream-filter": "last"})
+        arguments = {"x-stream-offset": "first", "x-stream-filter": "last"}
+        # RabbitMQ filters whole chunks, and may deliver other values too.
+        for method, properties, _ in session.channel.consume("q", arguments=arguments):
+            session.channel.basic_ack(method.delivery_tag)
+            if properties.headers["x-stream-filter-value"] == "last":
+                return
 
 
 def shovel(session: Session) -> None:
@@ -202,15 +224,11 @@ def statistics(session: Session, path: str) -> None:
 
 GROUPS = QUORUM | {"x-group-by": "header:customer", "x-group-mode": "fair"}
 UNIQUE = QUORUM | {"x-message-deduplication": True, "x-cache-size": MESSAGES}
-DELAYED = ("x-delayed-message", {"x-delayed-type": "direct"}, "q")
 CASES = [
     Case("Fill and drain a classic queue", flow),
     Case("The same with ten priorities", partial(flow, arguments={"x-max-priority": 9})),
     Case("The same through a headers exchange with 100 bindings", headers_exchange),
-    Case(
-        "The same by consistent hash", lambda it: plugin_exchange(it, "x-consistent-hash", {}, "1")
-    ),
-    Case("The same with delays", lambda it: plugin_exchange(it, *DELAYED), True),
+    Case("The same with delays", delayed, True),
     Case("Fill and drain a quorum queue", partial(flow, arguments=QUORUM)),
     Case(
         "The same with 1,000 fair groups",
@@ -227,6 +245,7 @@ CASES = [
         partial(flow, arguments=QUORUM | {"x-history-length": 1000}),
         True,
     ),
+    Case("Publish to ten queues by consistent hash", consistent_hash),
     Case("Commit one message", transaction),
     Case("Reject and dead-letter", dead_letters),
     Case("Fail a job, which sets it aside", set_aside, True),
@@ -244,5 +263,6 @@ CASES = [
     Case("HTTP: list them", partial(statistics, path="/api/queues")),
     Case("HTTP: two columns", partial(statistics, path="/api/queues?columns=name,messages")),
     Case("HTTP: export them", partial(statistics, path="/api/definitions")),
-    Case("Their metrics", partial(statistics, path="/metrics")),
+    Case("Their total metrics", partial(statistics, path="/metrics")),
+    Case("The metrics of each", partial(statistics, path="/metrics/per-object")),
 ]

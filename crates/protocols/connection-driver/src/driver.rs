@@ -246,8 +246,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
             if now >= self.trim_at {
                 self.trim_at = now + TRIM_INTERVAL_MS;
                 self.trim();
-            } else if is_idle || self.read_total + self.socket.written_total < SETUP_BYTES {
-                // Waking up for that later would make an idle connection count as active again.
+            } else if is_idle
+                || self.read_total + self.session.core().outbox.queued_total() < SETUP_BYTES
+            {
+                // Waking up for that later would make an idle connection count as active again, and
+                // be too late for a new one.
                 self.trim();
             }
             let deadline = self.memory.on_tick(&mut *self.session, &self.mailbox);

@@ -16,7 +16,7 @@ use crate::command::{self, Batch, Command, ConfirmTarget, QueueOp, ShardEvent};
 use crate::confirms::{ConfirmQueue, PendingConfirms};
 use crate::context::ShardContext;
 use crate::demand::DemandWatch;
-use crate::floods::{self, Floods};
+use crate::floods::Floods;
 use crate::memory::PoolKind;
 use crate::queue_type::{Enqueued, Publisher, QueueType};
 use crate::rpc::command::QueueCommand;
@@ -205,9 +205,10 @@ impl Shard {
 
     /// Applies the commands of one sender and collects their confirms.
     pub fn apply_commands(&mut self, batch: Batch) {
+        self.floods.on_batch(self.cx.now, &batch);
         let Batch { connection, bytes, commands } = batch;
         let mut pending = PendingConfirms { connection, bytes, ..PendingConfirms::default() };
-        let (mut needs_sync, mut target_queue) = (false, None);
+        let mut needs_sync = false;
         for command in commands {
             match command {
                 Command::Publish(mut enqueue) => {
@@ -216,7 +217,7 @@ impl Shard {
                     }
                     let connection = pending.connection.as_ref();
                     let publisher = Publisher { connection, is_charged: bytes > 0 };
-                    let index = self.type_index(*target_queue.insert(enqueue.queue));
+                    let index = self.type_index(enqueue.queue);
                     match self.types[index].publish(&mut self.cx, publisher, enqueue) {
                         Enqueued::Decided { target, refusal, needs_sync: durable } => {
                             needs_sync |= durable;
@@ -243,13 +244,6 @@ impl Shard {
                 }
                 Command::Stop { reply_tx } => self.stop_reply = Some(reply_tx),
             }
-        }
-        if pending.bytes >= floods::MIN_BATCH_BYTES
-            && !pending.has_recipients()
-            && let Some((id, publisher)) = target_queue.zip(pending.connection.as_ref())
-            && self.types[LOCAL_TYPE].is_outrun(self.cx.now, id)
-        {
-            self.floods.hold(self.cx.now, id, publisher, pending.bytes);
         }
         if pending.bytes > 0 || pending.has_recipients() {
             self.cx.batch_confirms.push((pending, needs_sync));

@@ -365,6 +365,8 @@ impl Gateway {
     ) -> Vec<Reply> {
         let mut replies = Vec::new();
         let fetch = async {
+            // A queue with limits offers more once it has the previous batch's acknowledgements.
+            self.flush_all().await;
             self.refresh_metadata();
             let (record, acks) = self.prepare_get(queue, no_ack).await?;
             if count > 1

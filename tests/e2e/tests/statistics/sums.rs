@@ -94,3 +94,22 @@ fn http_get_returns_messages_of_any_size_in_order() {
         cluster.await_depth(1, queue, 143);
     }
 }
+
+#[test]
+fn http_get_that_acknowledges_passes_the_limits_of_a_queue() {
+    let cluster = ClusterBuilder::new().start();
+    let mut client = cluster.channel(1);
+    client.confirm_select(1).unwrap();
+    let arguments = json!({"x-queue-type": "quorum", "x-max-unacked": 3});
+    let declaration = json!({"durable": true, "arguments": arguments});
+    assert_eq!(cluster.api(1).put("queues/%2F/limited", &declaration).status, 201);
+    for (mode, published, fetched) in [("ack_requeue_false", 10, 10), ("ack_requeue_true", 10, 3)] {
+        for _ in 0..published {
+            client.publish(1, "", "limited", &e2e::content::Properties::persistent(), "").unwrap();
+        }
+        client.collect_confirms(1, published).unwrap();
+        let request = json!({"count": 100, "ackmode": mode, "encoding": "auto"});
+        let response = cluster.api(2).post("queues/%2F/limited/get", &request).json();
+        assert_eq!(response.as_array().unwrap().len(), fetched, "{mode}");
+    }
+}

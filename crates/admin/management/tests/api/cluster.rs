@@ -205,10 +205,14 @@ async fn counts_are_used_only_if_one_node_reports_each_queue() {
             "messages_ready": ready, "messages_unacknowledged": unsettled, "consumers": consumers,
         }])
     };
-    assert_eq!(api.get(path).await.json, row([5, 5, 0, 1]), "no node sends counts");
-    let report =
-        |id| NodeReport { queue_counts: vec![(queue, [9, 6, 3, 2])], ..NodeReport::empty(id) };
+    let report = |id| NodeReport {
+        queue_counts: Some(vec![(queue, [9, 6, 3, 2])]),
+        ..NodeReport::empty(id)
+    };
     api.node.add_node("leveret@third", report(THIRD));
+    assert_eq!(api.get(path).await.json, row([5, 5, 0, 1]), "a node of 0.4.0 sends no counts");
+    let second = NodeReport { queue_counts: Some(Vec::new()), ..second_node_report(queue) };
+    api.node.set_node("leveret@second", second);
     assert_eq!(api.get(path).await.json, row([9, 6, 3, 2]));
     let with_state = api.get("queues?columns=messages,state").await.json;
     assert_eq!(with_state, json!([{"messages": 5, "state": "running"}]));

@@ -645,7 +645,8 @@ impl AdminApi for FakeNode {
     fn collect_reports(&self, request: StatsQuery) -> BoxFuture<'_, Vec<NodeReport>> {
         Box::pin(async move {
             let node = request.nodes.then(|| self.stats());
-            let mut parts = vec![NodeReport { node, ..self.local_report() }];
+            let queue_counts = request.queue_counts.then(Vec::new);
+            let mut parts = vec![NodeReport { node, queue_counts, ..self.local_report() }];
             if request.cluster_wide {
                 parts.extend(self.inner.lock().peers.iter().map(|(_, report)| report.clone()));
             }

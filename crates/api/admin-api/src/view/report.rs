@@ -29,9 +29,9 @@ pub struct NodeReport {
     /// The total of those queues and the hidden ones, with times since the Unix epoch. Only local.
     #[serde(skip)]
     pub queue_gauges: QueueGauges,
-    /// Those of the queues that the node hosts or leads, in any order. Empty unless requested.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub queue_counts: Vec<(QueueId, QueueCounts)>,
+    /// Those of the queues that the node hosts or leads, in any order. `None` unless requested.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub queue_counts: Option<Vec<(QueueId, QueueCounts)>>,
     /// The local quorum queue members, sorted by queue ID.
     pub members: Vec<ReplicaReport>,
     pub connections: Vec<ConnectionInfo>,
@@ -176,7 +176,7 @@ impl NodeReport {
             leaderless: Vec::new(),
             queue_sums: None,
             queue_gauges: QueueGauges::default(),
-            queue_counts: Vec::new(),
+            queue_counts: None,
             vhosts: BTreeMap::new(),
             vhost_bytes: BTreeMap::new(),
             members: Vec::new(),

@@ -26,8 +26,8 @@ pub(super) async fn fetch(
     let mut guard = SettleGuard { gateway, unsettled: Vec::new(), outcome: Outcome::Return };
     let no_ack = request.mode == GetMode::Ack;
     let (mut messages, mut bytes, mut size) = (Vec::new(), 0, INITIAL_MESSAGE_BYTES);
-    let mut has_ended = false;
-    while !has_ended && messages.len() < request.count as usize && bytes < request.max_bytes {
+    let mut batch = MAX_BATCH;
+    while batch > 0 && messages.len() < request.count as usize && bytes < request.max_bytes {
         let room = (UNRESERVED_BYTES + memory.bytes()).saturating_sub(bytes as u64);
         if room < size {
             let wait = if messages.is_empty() { MEMORY_TIMEOUT } else { Duration::ZERO };
@@ -42,8 +42,8 @@ pub(super) async fn fetch(
             }
             continue;
         }
-        let count =
-            (u64::from(request.count) - messages.len() as u64).min(room / size).min(MAX_BATCH);
+        let before = messages.len() as u64;
+        let count = (u64::from(request.count) - before).min(room / size).min(batch);
         size = size.min(UNRESERVED_BYTES);
         for reply in guard.gateway.get_batch(&request.queue, no_ack, count, room).await {
             match reply {
@@ -63,7 +63,9 @@ pub(super) async fn fetch(
                 Reply::TooLarge(needed) => size = size.max(needed),
                 // Messages that were already acknowledged would be lost with an error.
                 Reply::Refused(error) if messages.is_empty() || !no_ack => return Err(error),
-                _ => has_ended = true,
+                // The queue's limits may have ended only this batch.
+                Reply::Get(None) => batch = messages.len() as u64 - before,
+                _ => batch = 0,
             }
         }
     }

@@ -122,7 +122,7 @@ impl Views {
             queues: queues.into_iter().map(to_report).collect(),
             queue_sums: (query.queue_sums && leaderless.is_empty()).then(|| queue_sums.collect()),
             queue_gauges,
-            queue_counts: counts,
+            queue_counts: query.queue_counts.then_some(counts),
             leaderless,
             members: member_reports(node, query),
             connections: clients.connections,

@@ -46,10 +46,11 @@ async fn counts_follow_each_change() {
     let (fixture, backend) = start().await;
     let [a, b, c] = ["a", "b", "c"].map(|name| fixture.queue_id(name).unwrap());
     let counts = async || {
-        let mut report = backend.collect_reports(StatsQuery::QUEUE_COUNTS).await.remove(0);
+        let report = backend.collect_reports(StatsQuery::QUEUE_COUNTS).await.remove(0);
         assert!(report.queues.is_empty());
-        report.queue_counts.sort_unstable();
-        report.queue_counts
+        let mut counts = report.queue_counts.unwrap();
+        counts.sort_unstable();
+        counts
     };
     assert_eq!(counts().await, [a, b, c].map(|id| (id, [1, 1, 0, 0])));
     let mut client = fixture.client().await;

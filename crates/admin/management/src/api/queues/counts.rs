@@ -3,26 +3,28 @@
 
 use std::sync::Arc;
 
+use admin_api::response;
 use admin_api::stats_query::StatsQuery;
 use metadata::objects::queue::Queue;
-use serde::Serialize;
+use model::gauges::QueueCounts;
 
 use crate::api::context::RequestContext;
 
 const FIELDS: &str =
     "name vhost type durable messages messages_ready messages_unacknowledged consumers";
 
-/// The [`FIELDS`] of a [whole row](super::row::Queue).
-#[derive(Serialize)]
-pub(super) struct Counts<'a> {
-    name: &'a str,
-    vhost: &'a str,
-    r#type: &'a str,
-    durable: bool,
-    messages: u64,
-    messages_ready: u64,
-    messages_unacknowledged: u64,
-    consumers: u64,
+response! {
+    /// The [`FIELDS`] of a whole row.
+    pub(super) struct Counts<'a>(queue: &'a Queue, counts: QueueCounts) {
+        name: &'a str = &queue.name,
+        vhost: &'a str = &queue.vhost,
+        r#type: &'a str = queue.kind.as_str(),
+        durable: bool = queue.durable,
+        messages: u64 = counts[0],
+        messages_ready: u64 = counts[1],
+        messages_unacknowledged: u64 = counts[2],
+        consumers: u64 = counts[3],
+    }
 }
 
 /// Returns `None` if the request needs other fields, or unless exactly one node reports each queue. Only
@@ -35,23 +37,15 @@ pub(super) async fn rows<'a>(
     let lists = ["columns", "sort", "filter_fields"].into_iter().filter_map(|it| cx.query.get(it));
     let is_known = |name| FIELDS.split(' ').any(|field| field == name);
     lists.flat_map(|list| list.split(',')).all(is_known).then_some(())?;
-    let reports = cx.collect_reports(StatsQuery::QUEUE_COUNTS).await;
-    let mut all: Vec<_> = reports.into_iter().flat_map(|report| report.queue_counts).collect();
-    all.sort_by_key(|(id, _)| *id);
+    let mut all = Vec::new();
+    for report in cx.collect_reports(StatsQuery::QUEUE_COUNTS).await {
+        all.extend(report.queue_counts?.into_iter().map(|(id, counts)| (id, report.id, counts)));
+    }
+    all.sort_by_key(|it| it.0);
     all.is_sorted_by(|one, next| one.0 < next.0).then_some(())?;
     let row = |queue: &&'a Arc<Queue>| {
-        let [messages, messages_ready, messages_unacknowledged, consumers] =
-            all[all.binary_search_by_key(&queue.id, |(id, _)| *id).ok()?].1;
-        Some(Counts {
-            name: &queue.name,
-            vhost: &queue.vhost,
-            r#type: queue.kind.as_str(),
-            durable: queue.durable,
-            messages,
-            messages_ready,
-            messages_unacknowledged,
-            consumers,
-        })
+        let (_, node, counts) = all[all.binary_search_by_key(&queue.id, |it| it.0).ok()?];
+        (queue.has_raft_group() || node == queue.home).then(|| Counts::new(queue, counts))
     };
     queues.iter().map(row).collect()
 }
