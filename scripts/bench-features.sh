@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Starts a node, times one case for each protocol and feature beside another broker, and writes a section
-# of docs/benchmarks.md. All variables are optional. See bench-nodes.sh for more.
+# of docs/benchmarks.md. A round takes about four minutes. All variables are optional. See
+# bench-nodes.sh for more.
 #   PEER_PID     a single node of the other broker on this host, with the user guest and no valuable data
 #   PEER_PORTS   its ports for AMQP, HTTP, metrics, MQTT, STOMP and MQTT over WebSocket, separated by commas.
 #                RabbitMQ also needs its plugins for shovels, federation and consistent hashing
