@@ -197,6 +197,8 @@ pub struct QueueClient {
     /// The unanswered queries, by number.
     queries: BTreeMap<u64, PendingCommand>,
     last_query: u64,
+    /// The last get left messages behind, so the leader would decline the next as a query.
+    has_ready: bool,
     consumers: BTreeMap<ConsumerId, LocalConsumer>,
     ahead: ahead::Ahead,
     pub(super) keeps_history: bool,
@@ -245,6 +247,7 @@ impl QueueClient {
             slow_polls: VecDeque::new(),
             queries: BTreeMap::new(),
             last_query: command::FIRST_QUERY,
+            has_ready: false,
             consumers: BTreeMap::new(),
             ahead: ahead::Ahead::default(),
             keeps_history: spec.settings.keeps_history(),
@@ -871,6 +874,7 @@ impl QueueClient {
         request: Request,
         reply: Reply,
     ) {
+        self.has_ready = matches!(reply, Reply::GetOk { remaining: 1.., .. });
         match reply {
             // Unless the request is retried, dropping it closes its channel.
             Reply::Lost => {

@@ -15,9 +15,8 @@ impl QueueClient {
     /// The leader to which `command` may be sent as a query, if any.
     pub fn query_target(&self, command: &QueueCommand) -> Option<Leader> {
         use QueueCommand::{Count, Get, Hello};
-        let (KnownLeader::Confirmed(leader), Count | Get { .. }) = (self.leader, command) else {
-            return None;
-        };
+        let KnownLeader::Confirmed(leader) = self.leader else { return None };
+        matches!((command, self.has_ready), (Count, _) | (Get { .. }, false)).then_some(())?;
         // Pending counts and gets belong to concurrent callers. If they ruled out a query, clients
         // that poll would keep each other in the log.
         let mut pending = self.resend_buffer.pending();

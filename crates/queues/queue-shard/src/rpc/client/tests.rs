@@ -881,6 +881,19 @@ fn query_takes_no_number_and_does_not_overtake_a_change() {
 }
 
 #[test]
+fn get_is_no_query_while_the_last_one_has_left_messages() {
+    let mut fixture = Fixture::new();
+    for (number, remaining) in [(2, 1), (3, 0)] {
+        let _caller = fixture.request(get());
+        let message = Message::from_parts("", "key", &[0, 0], b"body");
+        let reply = Reply::GetOk { seq: Seq(number), redelivered: false, message, remaining };
+        fixture.receive(response(number, vec![QueueEvent::Reply { number, reply }]));
+        assert_eq!(fixture.client.query_target(&get()).is_some(), remaining == 0);
+        assert_eq!(fixture.client.query_target(&QueueCommand::Count), Some(LEADER));
+    }
+}
+
+#[test]
 fn unanswered_query_becomes_a_numbered_command() {
     fn answer(client: &mut QueueClient, number: u64, reply: Reply) {
         let events = vec![QueueEvent::Reply { number, reply }];
