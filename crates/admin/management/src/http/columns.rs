@@ -63,7 +63,7 @@ impl<'q> Columns<'q> {
         Value::Object(object.into_iter().filter_map(select).collect())
     }
 
-    /// What remains of the value of this field.
+    /// Reduces a field's value to its selected parts. Returns `None` if it has none.
     fn keep(&self, value: Value) -> Option<Value> {
         match value {
             _ if self.is_whole => Some(value),
