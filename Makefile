@@ -17,7 +17,7 @@ binaries = $(or $(LEVERET_BIN_DIR),$(target)/release)
 
 # SUITE selects parts of these targets. It is checked here, so that a mistake does not cost a build.
 test-full.suites := properties console e2e activation
-bench.suites := compare work-queues scale
+bench.suites := compare features work-queues scale
 package-test.suites := deb docker chart
 $(foreach goal,$(MAKECMDGOALS),$(if $($(goal).suites),$(if $(filter-out $($(goal).suites),$(SUITE)),\
 	$(error the suites of $(goal) are: $($(goal).suites)))))

@@ -26,7 +26,7 @@ pub enum FlowReason {
     NoMajority,
     /// The queue has no leader or does not respond.
     QueueUnavailable,
-    /// The connection has too many publishes that are not stored yet.
+    /// Too many publishes of the connection are not stored yet, or wait for a flooded consumer.
     PublishWindow,
     /// The connection or its virtual host has used up its time for routing.
     RoutingTime,
@@ -116,9 +116,7 @@ impl FlowReason {
             Self::StorageLimit => (Quota, "storage_limit", "vhost storage limit reached"),
             Self::NoMajority => (Majority, "no_majority", "waiting for a majority of the cluster"),
             Self::QueueUnavailable => (Outage, "queue_unavailable", "a queue is unavailable"),
-            Self::PublishWindow => {
-                (Pacing, "publish_window", "earlier publishes are not stored yet")
-            }
+            Self::PublishWindow => (Pacing, "publish_window", "earlier publishes are in progress"),
             Self::RoutingTime => (Pacing, "routing_time", "routing takes too much time"),
             Self::MemoryPool => (Pacing, "memory_pool", "the memory for data in transit is full"),
             Self::UnreadReplies => {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use model::id::QueueId;
 use model::time::{Millis, Timestamp};
 
-use crate::command::{Batch, Command, ConfirmTarget};
+use crate::command::{Batch, Command, ConfirmTarget, Content, Enqueue};
 use crate::connection_handle::{ConnectionHandle, REDUCED_WINDOW};
 
 /// Exceeds a reduced window, which would admit very little per [`MAX_HOLD`].
@@ -34,9 +34,13 @@ impl Drop for Held {
 fn flooded_queue(batch: &Batch) -> Option<QueueId> {
     let publisher = batch.connection.as_ref().filter(|_| batch.bytes >= MIN_BATCH_BYTES)?;
     let mut queues = batch.commands.iter().filter_map(|command| match command {
-        Command::Publish(it) => {
-            Some(matches!(it.confirm_target, ConfirmTarget::None).then_some(it.queue))
-        }
+        Command::Publish(Enqueue {
+            queue,
+            content: Content::Owned(_),
+            confirm_target: ConfirmTarget::None,
+            ..
+        }) => Some(Some(*queue)),
+        Command::Publish(_) => Some(None),
         _ => None,
     });
     let first = queues.next().filter(|_| !publisher.policy().skips_subscribers)??;
@@ -74,7 +78,6 @@ mod tests {
     use model::message::Message;
 
     use super::*;
-    use crate::command::{Content, Enqueue};
     use crate::connection_handle::PublisherPolicy;
     use crate::event_sink::EventSink;
     use crate::rpc::command::Admission;
@@ -125,6 +128,11 @@ mod tests {
         assert_eq!(flooded_queue(&batch(&publisher, &[1, 1])), Some(QueueId(1)));
         assert_eq!(flooded_queue(&batch(&publisher, &[1, 2])), None);
         assert_eq!(flooded_queue(&Batch { bytes: 100, ..batch(&publisher, &[1]) }), None);
+        // The other queues of this fan-out are on other shards.
+        let mut fan_out = batch(&publisher, &[1]);
+        let Command::Publish(copy) = &mut fan_out.commands[0] else { unreachable!() };
+        copy.content = Content::for_targets(Message::from_parts("", "q", &[0, 0], b""), 2);
+        assert_eq!(flooded_queue(&fan_out), None);
         let mut confirmed = batch(&publisher, &[1]);
         let confirm = ConfirmTarget::Confirm { channel: 1, number: 1, requires_queue: false };
         confirmed.commands.push(publish(1, confirm));
