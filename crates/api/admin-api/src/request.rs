@@ -1,7 +1,8 @@
 //! Management operations that run on a given node, each with the type of its response.
 //!
 //! Requests and responses are JSON. A node fails a request that has an unknown field. It ignores
-//! those of a response, which only reports. New fields need `#[serde(default)]`.
+//! those of a response, which only reports. New fields need `#[serde(default)]`, and a request must
+//! omit them until the cluster version includes them.
 
 use std::time::Duration;
 

@@ -124,6 +124,13 @@ impl StatsQuery {
         Self { cluster_wide: false, ..self }
     }
 
+    /// The query without the ways to save work that a node of cluster version 1 would refuse.
+    #[must_use]
+    pub fn for_version_1(self) -> Self {
+        let client_detail = ClientDetail::Full;
+        Self { queue_counts: false, only_connections: None, only_user: None, client_detail, ..self }
+    }
+
     /// The queues to which the query is restricted, in ascending order; `None` means all queues.
     pub fn selected_queues(&self) -> Option<Vec<QueueId>> {
         let ids = self.only_queue.map(|id| vec![id]).or_else(|| self.only_queues.clone())?;

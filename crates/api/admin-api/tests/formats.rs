@@ -16,6 +16,7 @@ use admin_api::member_health::NodeProgress;
 use admin_api::members::MemberChangeResult;
 use admin_api::moves::MoveStatus;
 use admin_api::request::AdminRequest;
+use admin_api::stats_query::StatsQuery;
 use admin_api::view::config::{ConfigSetting, ReloadReport};
 use admin_api::view::discards::SeriesReport;
 use admin_api::view::log::LogEvent;
@@ -62,6 +63,19 @@ fn assert_compatible<T: Debug + Serialize + DeserializeOwned>(file: &str) {
 #[test]
 fn requests_match_golden() {
     assert_compatible::<AdminRequest>("admin-requests");
+}
+
+/// A node of 0.4.0 refuses a query with any other field.
+#[test]
+fn queries_for_version_1_have_only_its_fields() {
+    let known = "channels connections consumers exchanges for_tenant head_timestamps members nodes \
+                 only_queue only_queues queue_sums queues";
+    for query in examples::examples::<StatsQuery>() {
+        let sent = serde_json::to_value(query.for_version_1()).unwrap();
+        for field in sent.as_object().unwrap().keys() {
+            assert!(known.split(' ').any(|it| it == field), "{field}");
+        }
+    }
 }
 
 #[test]

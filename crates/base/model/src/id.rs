@@ -2,63 +2,48 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Identifies one incarnation of a queue. Assigned by the metadata state machine and never reused,
-/// so operations on a deleted queue cannot affect a new queue with the same name.
-///
-/// The same number identifies the queue's keyspace (see [`KeyspaceId`]).
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    Default,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    Serialize,
-    Deserialize,
-    derive_more::Display,
-)]
-#[display("queue#{_0}")]
-pub struct QueueId(pub u64);
+macro_rules! ids {
+    ($($(#[$attribute:meta])* pub struct $name:ident;)*) => {$(
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+        $(#[$attribute])*
+        pub struct $name(pub u64);
+    )*};
+}
 
-/// The records of one classic queue or Raft member in a journal. Never reused once deleted.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    Serialize,
-    Deserialize,
-    derive_more::Display,
-)]
-#[display("keyspace#{_0}")]
-pub struct KeyspaceId(pub u64);
+ids! {
+    /// Identifies one incarnation of a queue. Assigned by the metadata state machine and never reused,
+    /// so operations on a deleted queue cannot affect a new queue with the same name.
+    ///
+    /// The same number identifies the queue's keyspace (see [`KeyspaceId`]).
+    #[derive(Default, derive_more::Display)]
+    #[display("queue#{_0}")]
+    pub struct QueueId;
 
-/// The sequence number of a message in its queue, strictly increasing in arrival order.
-///
-/// A classic queue assigns consecutive numbers, which are also the keys in its keyspace. A
-/// quorum queue derives the number from the Raft index and the position within the entry.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    Serialize,
-    Deserialize,
-    derive_more::Display,
-)]
-#[display("{_0}")]
-pub struct Seq(pub u64);
+    /// The records of one classic queue or Raft member in a journal. Never reused once deleted.
+    #[derive(derive_more::Display)]
+    #[display("keyspace#{_0}")]
+    pub struct KeyspaceId;
+
+    /// The sequence number of a message in its queue, strictly increasing in arrival order.
+    ///
+    /// A classic queue assigns consecutive numbers, which are also the keys in its keyspace. A
+    /// quorum queue derives the number from the Raft index and the position within the entry.
+    #[derive(derive_more::Display)]
+    #[display("{_0}")]
+    pub struct Seq;
+
+    /// Identifies a client connection across the cluster; see [`unique_id`].
+    pub struct ConnectionId;
+
+    /// Identifies a consumer across the cluster; see [`unique_id`].
+    pub struct ConsumerId;
+
+    /// Identifies one incarnation of a node. Generated randomly when the data directory is created, so
+    /// a node that loses its data gets a new ID even if it keeps its name.
+    #[derive(derive_more::Display)]
+    #[display("{_0:016x}")]
+    pub struct NodeId;
+}
 
 impl Seq {
     #[must_use]
@@ -76,10 +61,6 @@ pub fn unique_id(node: u16, boot: u64, counter: u64) -> u64 {
     (low_bits(node.into(), 12) << 52) | (low_bits(boot, 16) << 36) | low_bits(counter, 36)
 }
 
-/// Identifies a client connection across the cluster; see [`unique_id`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct ConnectionId(pub u64);
-
 impl ConnectionId {
     pub fn new(node: u16, boot: u64, counter: u64) -> Self {
         Self(unique_id(node, boot, counter))
@@ -95,28 +76,6 @@ impl ConnectionId {
         Self::new(node, boot, self.0) == self
     }
 }
-
-/// Identifies a consumer across the cluster; see [`unique_id`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct ConsumerId(pub u64);
-
-/// Identifies one incarnation of a node. Generated randomly when the data directory is created, so
-/// a node that loses its data gets a new ID even if it keeps its name.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    Serialize,
-    Deserialize,
-    derive_more::Display,
-)]
-#[display("{_0:016x}")]
-pub struct NodeId(pub u64);
 
 impl From<QueueId> for KeyspaceId {
     fn from(queue: QueueId) -> Self {

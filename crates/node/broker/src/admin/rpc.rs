@@ -47,6 +47,8 @@ pub(crate) struct ReportFetcher {
 impl ReportFetcher {
     /// Fetches the statistics of all connected nodes.
     pub(super) async fn fetch_reports(&self, node: &Node, query: StatsQuery) -> Vec<NodeReport> {
+        let is_finalised = node.router.state().version() >= model::version::V2;
+        let query = if is_finalised { query } else { query.for_version_1() };
         let fetch = |peer: Identity| {
             node.call(peer.id, Report { query: query.clone() }).map(move |report| (peer.id, report))
         };

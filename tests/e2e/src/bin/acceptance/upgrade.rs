@@ -301,9 +301,21 @@ fn exercise(cluster: &Cluster, loads: &[Workload], stage: usize) -> Vec<String> 
         assert_eq!(client.collect_confirms(1, 1).expect("confirm").acked(), [1]);
         await_metadata(cluster, &name);
         await_progress(loads);
+        assert_client_is_visible(cluster, node);
         names.push(name);
     }
     names
+}
+
+/// Checks that every node, whatever its version, finds a connection of `node`.
+fn assert_client_is_visible(cluster: &Cluster, node: usize) {
+    let _client = cluster.channel(node);
+    let owner = format!("leveret@{}", node_name(node));
+    for asked in 0..3 {
+        let page = cluster.api(asked).get_json("connections?page=1&page_size=500");
+        let mut items = page["items"].as_array().expect("a page").iter();
+        assert!(items.any(|it| it["node"] == owner.as_str()), "n{asked} omits {owner}: {page}");
+    }
 }
 
 fn transfer_leadership(cluster: &Cluster, queue: &str, node: usize) {
