@@ -69,7 +69,7 @@ build: build-deps console ## build fully optimised, self-contained binaries in t
 check: build-deps console $(console_test_packages) ## check formatting, lints, types and API documentation
 	cargo fmt --all --check
 	scripts/lint.sh
-	scripts/mutations.sh --check
+	scripts/mutations.py --check
 	cd $(console) && npm run check
 	cd $(console_tests) && npm run check
 	cargo clippy --workspace --all-targets --locked -- -D warnings
@@ -111,8 +111,8 @@ endif
 sim: build-deps ## simulate clusters under faults: make sim FIRST=0 SEEDS=200, or replay one with SEED=17
 	cargo run --profile sim --locked -p sim -- $(if $(SEED),run $(SEED) --trace $(TRACE),sweep $(or $(FIRST),0) $(or $(SEEDS),200))
 
-mutations: deps ## apply each patch in tests/mutations and check that a test fails: make mutations ONLY=pair
-	scripts/mutations.sh $(ONLY)
+mutations: deps console ## check that a test fails with each patch in tests/mutations: make mutations ONLY=pair
+	scripts/mutations.py $(ONLY)
 
 acceptance: build ## run one acceptance scenario: make acceptance SCENARIO=disk-reclaim
 	ulimit -n hard; LEVERET_BIN=$(target)/release/leveret cargo run --release --locked --bin acceptance -- $(SCENARIO) $(ARGS)

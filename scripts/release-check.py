@@ -83,9 +83,7 @@ def checks(revision: str) -> Iterator[tuple[str, list[Prerequisite], list[str]]]
         yield f"acceptance/{name}", [AS_ROOT] if name in as_root else [], parts
 
     # Mutations come last, because they touch the sources and so invalidate every build.
-    patches = sorted(path.stem for path in ROOT.glob("tests/mutations/*.patch"))
-    groups = (" ".join(patches[start : start + 8]) for start in range(0, len(patches), 8))
-    yield "mutations", [], [f"make mutations ONLY='{group}'" for group in groups]
+    yield "mutations", [], ["make mutations"]
 
 
 def names(path: str, pattern: str) -> list[str]:
