@@ -11,8 +11,8 @@ followed by a line `Env: NAME=value ...`, which applies to it alone. Every Test 
 bug: its tests pass without the patch, and at least one fails with it.
 
 A build takes minutes, so all patches share one. A patched function contains each version of its
-body, and the variable MUTATION selects one at run time. A patch may therefore change only the bodies
-of functions that are not `const`.
+body, and the variable MUTATION selects one at run time. A patch may therefore change only the
+bodies of functions that are not `const`.
 
 The build uses the work tree, for its cache. Do not edit or build it meanwhile. If this script is
 killed while it builds, `git restore crates` removes the patches.
@@ -27,12 +27,14 @@ import tempfile
 import time
 from collections import defaultdict
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 # rustfmt ends a signature with a brace, and closes the body at the indentation of the signature.
 FUNCTION = re.compile(
-    r"^(?P<indent> *)(?:pub\S* )?(?:async )?fn (?:.*[^;{}\n]\n)*?.*\{\n(?P<body>(?:.*\n)*?)(?P=indent)\}\n",
+    r"^(?P<indent> *)(?:pub\S* )?(?:async )?fn (?:.*[^;{}\n]\n)*?.*\{\n"
+    r"(?P<body>(?:.*\n)*?)(?P=indent)\}\n",
     re.MULTILINE,
 )
 # nextest exits with this status only if tests ran and failed.
@@ -57,7 +59,7 @@ class Mutation:
 def split(source: str) -> list[str]:
     """Cuts Rust source into parts, of which those with odd indices are the bodies of functions."""
     cuts = [0, *(cut for it in FUNCTION.finditer(source) for cut in it.span("body")), len(source)]
-    return [source[start:end] for start, end in zip(cuts, cuts[1:], strict=False)]
+    return [source[start:end] for start, end in pairwise(cuts)]
 
 
 def load(patch: Path) -> Mutation:
@@ -71,7 +73,7 @@ def load(patch: Path) -> Mutation:
     if not tests:
         raise ValueError("has no line `Test: PACKAGE FILTER...`")
     files = re.findall(r"^\+\+\+ b/(\S+)", text, re.MULTILINE)
-    bodies = {}
+    bodies: dict[tuple[str, int], str] = {}
     with tempfile.TemporaryDirectory() as work:
         for file in files:
             Path(work, file).parent.mkdir(parents=True, exist_ok=True)
