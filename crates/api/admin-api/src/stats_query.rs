@@ -118,6 +118,11 @@ impl StatsQuery {
         Self { only_queue: Some(queue.0), consumers: true, ..Self::QUEUES }
     }
 
+    /// The consumers of these queues.
+    pub fn consumers_of(queues: Vec<u64>) -> Self {
+        Self { only_queues: Some(queues), consumers: true, head_timestamps: false, ..Self::QUEUES }
+    }
+
     /// Restricts the query to the local node.
     #[must_use]
     pub fn local_only(self) -> Self {
@@ -136,6 +141,7 @@ impl StatsQuery {
         let ids = self.only_queue.map(|id| vec![id]).or_else(|| self.only_queues.clone())?;
         let mut ids: Vec<QueueId> = ids.into_iter().map(QueueId).collect();
         ids.sort_unstable();
+        ids.dedup();
         Some(ids)
     }
 }

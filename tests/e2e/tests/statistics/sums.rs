@@ -113,3 +113,27 @@ fn http_get_that_acknowledges_passes_the_limits_of_a_queue() {
         assert_eq!(response.as_array().unwrap().len(), fetched, "{mode}");
     }
 }
+
+#[test]
+fn a_channel_lists_each_of_its_own_consumers_once() {
+    let cluster = ClusterBuilder::new().start();
+    declare_queues(&cluster);
+    let mut client = cluster.channel(1);
+    client.open_channel(2).unwrap();
+    for (channel, queue, tag) in
+        [(1, "quorum", "a"), (1, "quorum", "b"), (1, "local", "c"), (2, "quorum", "other")]
+    {
+        client.consume(channel, queue, tag).unwrap();
+    }
+    let api = cluster.api(0);
+    until_equal("the consumers of the channel", &"abc".to_owned(), || {
+        let channels = api.get_json("channels?sort=consumer_count&sort_reverse=true");
+        let name = channels[0]["name"].as_str().unwrap().replace(' ', "%20").replace('>', "%3E");
+        let details = api.get_json(&format!("channels/{name}"))["consumer_details"].clone();
+        let tags =
+            details.as_array().unwrap().iter().map(|it| it["consumer_tag"].as_str().unwrap());
+        let mut tags: Vec<&str> = tags.collect();
+        tags.sort_unstable();
+        tags.concat()
+    });
+}

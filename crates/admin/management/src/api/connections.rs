@@ -341,7 +341,13 @@ async fn get_channel(cx: RequestContext) -> ApiResult {
     let channel = &found.ok_or_else(|| missing(&cx, &clients, ApiError::not_found()))?;
     drop(clients);
     cx.require_object_visible(channel)?;
-    let cluster_stats = cx.cluster_stats(consumers_query(&cx, Some(&channel.vhost))).await;
+    let has_queues = channel.consumed_queues.len() == channel.consumers as usize;
+    let query = if has_queues && cx.can_monitor_vhost(&channel.vhost) {
+        StatsQuery::consumers_of(channel.consumed_queues.clone())
+    } else {
+        consumers_query(&cx, Some(&channel.vhost))
+    };
+    let cluster_stats = cx.cluster_stats(query).await;
     let channel_consumers = cluster_stats.consumers().filter(|consumer| {
         consumer.connection_name == channel.connection_name && consumer.channel == channel.number
     });
@@ -372,8 +378,7 @@ fn consumers_query(cx: &RequestContext, vhost: Option<&str>) -> StatsQuery {
     let mut vhosts = cx.monitored_vhosts();
     vhosts.retain(|candidate| vhost.is_none_or(|name| &*candidate.name == name));
     let queues = vhosts.iter().flat_map(|vhost| cx.state.queues(&vhost.name));
-    let only_queues = Some(queues.map(|queue| queue.id.0).collect());
-    StatsQuery { only_queues, consumers: true, head_timestamps: false, ..StatsQuery::QUEUES }
+    StatsQuery::consumers_of(queues.map(|queue| queue.id.0).collect())
 }
 
 /// A page that is selected by name wakes only the connections on it.

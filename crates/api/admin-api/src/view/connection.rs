@@ -161,6 +161,9 @@ pub struct ChannelInfo {
     pub counters: MessageCounters,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub links: Vec<LinkStatus>,
+    /// The ID of each consumer's queue. A node of 0.4.0 sends none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub consumed_queues: Vec<u64>,
 }
 
 impl ChannelInfo {

@@ -186,6 +186,7 @@ fn channel_infos(
         uncommitted: channel.uncommitted as u64,
         acks_uncommitted: channel.uncommitted_settlements as u64,
         links: channel.links.clone(),
+        consumed_queues: channel.consumers.iter().map(|consumer| consumer.queue.0).collect(),
         counters: MessageCounters {
             publish: channel.counts.published,
             confirm: channel.counts.confirmed,

@@ -31,6 +31,7 @@ pub(super) fn channel(connection: &ConnectionInfo) -> ChannelInfo {
         uncommitted: 0,
         acks_uncommitted: 0,
         links: Vec::new(),
+        consumed_queues: Vec::new(),
         counters: MessageCounters::default(),
     }
 }
