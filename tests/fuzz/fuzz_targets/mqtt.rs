@@ -26,7 +26,7 @@ const TARGET: common::Target = common::Target {
             limits,
             implicit_login,
             prefetch: if choices.one_in(2) { 2 } else { 10 },
-            replicates_sessions: Some(choices.one_in(2)),
+            uses_quorum_queues: Some(choices.one_in(2)),
             disconnect_on_unauthorized: !choices.one_in(2),
             ..mqtt::Config::default()
         };

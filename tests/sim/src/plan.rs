@@ -194,10 +194,13 @@ impl Plan {
             "default_pass=guest".into(),
         ]);
         if self.has_mqtt_and_stomp {
+            // The workload expects its sessions to outlive any node.
+            let has_copies = self.classic_copies > 1 && self.nodes >= 3;
+            let session_type = if has_copies { "classic" } else { "quorum" };
             settings.extend([
                 format!("listeners.mqtt={}", address(node, MQTT_PORT)),
                 format!("listeners.stomp={}", address(node, STOMP_PORT)),
-                "mqtt.durable_queue_type=quorum".into(),
+                format!("mqtt.durable_queue_type={session_type}"),
             ]);
         }
         if members.len() > 1 {

@@ -80,10 +80,10 @@ pub struct CloseSession {
 }
 
 /// Adds the arguments that make a durable queue for subscriptions a quorum queue or a classic one.
-pub fn set_queue_type(arguments: &mut FieldTable, is_replicated: bool) {
-    let kind = if is_replicated { "quorum" } else { "classic" };
+pub fn set_queue_type(arguments: &mut FieldTable, is_quorum: bool) {
+    let kind = if is_quorum { "quorum" } else { "classic" };
     arguments.insert("x-queue-type".into(), AMQPValue::LongString(kind.into()));
-    if is_replicated {
+    if is_quorum {
         // Each lost connection counts as a failed delivery, which must not drop the message.
         arguments.insert("x-delivery-limit".into(), AMQPValue::LongLongInt(-1));
     }

@@ -1,6 +1,5 @@
 //! How many copies a classic queue should have, and RabbitMQ 3's `ha-*` keys that choose it.
 
-use model::mqtt::is_subscription_queue;
 use model::version::V2;
 use serde_json::{Map, Value};
 
@@ -55,12 +54,6 @@ fn requested(policies: [Option<&Policy>; 2], default: u64) -> u64 {
     }
 }
 
-/// A group would cost a temporary queue its speed for nothing, and a broadcast over MQTT one Raft
-/// round for each session.
-fn may_have_copies(name: &str, is_durable: bool) -> bool {
-    is_durable && !is_subscription_queue(name)
-}
-
 impl State {
     /// The number of nodes that can store queues.
     pub fn storing_node_count(&self) -> u64 {
@@ -75,10 +68,7 @@ impl State {
     /// The number of copies that a classic queue should have. `default` is
     /// `classic_queue.group_size`. A cluster that is too small for a group does not lower it to one.
     pub fn target_copies(&self, queue: &Queue, default: u64) -> u64 {
-        let vhost = self.vhosts.get(&queue.vhost);
-        let Some(vhost) = vhost.filter(|_| may_have_copies(&queue.name, queue.durable)) else {
-            return 1;
-        };
+        let Some(vhost) = self.vhosts.get(&queue.vhost).filter(|_| queue.durable) else { return 1 };
         let copies = requested(vhost.policies_of(queue), default);
         self.within_nodes(copies).max(copies.min(MIN_GROUP_SIZE))
     }
@@ -100,7 +90,7 @@ impl State {
 
     /// Whether a queue has the Raft group that a history needs, or can get one.
     pub fn can_keep_history(&self, queue: &Queue) -> bool {
-        queue.has_raft_group() || (self.is_convertible(queue) && may_have_copies(&queue.name, true))
+        queue.has_raft_group() || self.is_convertible(queue)
     }
 
     /// Whether a history is configured. This is cheap for a queue that has none.
@@ -134,10 +124,9 @@ impl State {
         self.within_nodes(requested(policies, default))
     }
 
-    /// Whether a classic queue may have members.
+    /// Whether a classic queue may have members. They would cost a temporary one its speed for nothing.
     pub(crate) fn may_start_in_group(&self, declare: &DeclareQueue) -> bool {
-        let is_durable = declare.durable && declare.exclusive_owner.is_none();
-        self.version() >= V2 && may_have_copies(&declare.name, is_durable)
+        self.version() >= V2 && declare.durable && declare.exclusive_owner.is_none()
     }
 }
 

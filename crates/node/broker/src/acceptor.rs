@@ -100,7 +100,7 @@ impl Acceptor {
                         .unwrap_or_else(|| mqtt.vhost.clone()),
                     vhost_in_user_name: !mqtt.ignore_colons_in_username,
                     exchange: mqtt.exchange.clone(),
-                    replicates_sessions: mqtt.durable_queue_type.map(|it| it == QueueKind::Quorum),
+                    uses_quorum_queues: mqtt.durable_queue_type.map(|it| it == QueueKind::Quorum),
                     max_session_expiry: max_expiry.map_or(SessionExpiry::NEVER, SessionExpiry),
                     prefetch: mqtt.prefetch,
                     disconnect_on_unauthorized: mqtt.disconnect_on_unauthorized,

@@ -33,7 +33,7 @@ pub struct Config {
     pub exchange: String,
     /// Whether a session that outlives its connection gets quorum queues. `None` leaves the type to the
     /// broker. Default `Some(false)`.
-    pub replicates_sessions: Option<bool>,
+    pub uses_quorum_queues: Option<bool>,
     /// Default: one day.
     pub max_session_expiry: SessionExpiry,
     /// Maximum number of unacknowledged deliveries, at most 16,000. Default 10.
@@ -50,7 +50,7 @@ impl Default for Config {
             vhost: "/".to_owned(),
             vhost_in_user_name: true,
             exchange: "amq.topic".to_owned(),
-            replicates_sessions: Some(false),
+            uses_quorum_queues: Some(false),
             max_session_expiry: SessionExpiry(86_400),
             prefetch: 10,
             disconnect_on_unauthorized: true,

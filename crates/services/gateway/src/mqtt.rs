@@ -324,17 +324,17 @@ impl Gateway {
         Ok(())
     }
 
-    /// Makes the durable queue of an MQTT session replicated if its virtual host's queues are.
+    /// Gives the durable queue of an MQTT session the default type of its virtual host.
     pub(super) fn choose_session_type(&self, declare: &mut QueueDeclare) -> Result<(), Error> {
         if self.record.peer.protocol == ClientProtocol::Mqtt
             && declare.durable
             && arguments::string(&declare.arguments, "x-queue-type").is_none()
         {
             let VhostSession { state, vhost, .. } = self.phase.session()?;
-            // A session cannot be a stream, but is replicated like one.
+            // A session cannot be a stream, and a quorum queue is the closest type.
             let default = state.vhost(vhost).and_then(|it| it.default_queue_type.as_deref());
-            let is_replicated = matches!(default, Some("quorum" | "stream"));
-            client_api::mqtt::set_queue_type(&mut declare.arguments, is_replicated);
+            let is_quorum = matches!(default, Some("quorum" | "stream"));
+            client_api::mqtt::set_queue_type(&mut declare.arguments, is_quorum);
         }
         Ok(())
     }

@@ -19,7 +19,7 @@ use super::{
 };
 
 fn start() -> Cluster {
-    ClusterBuilder::new().listeners(&["mqtt"]).set("mqtt.durable_queue_type", "quorum").start()
+    ClusterBuilder::new().listeners(&["mqtt"]).start()
 }
 
 fn on(cluster: &Cluster, node: usize, client_id: &str) -> Options {
@@ -146,7 +146,7 @@ async fn clients_of_a_frozen_node_reconnect_elsewhere_within_ten_seconds(cluster
         publish(&mut watcher, "jobs", job).await;
     }
     let unacknowledged = old_stored.next_message().await.unwrap();
-    await_leader_n0(cluster, "mqtt-subscription-storedqos1");
+    cluster.await_copies(0, "mqtt-subscription-storedqos1");
 
     cluster.pause(0);
     let paused_at = Instant::now();
@@ -207,8 +207,23 @@ async fn a_client_is_disconnected_while_its_node_cannot_keep_its_session_alive()
 }
 
 #[tokio::test]
-async fn clients_of_running_nodes_wait_for_the_node_of_a_classic_session() {
-    let mut cluster = ClusterBuilder::new().listeners(&["mqtt"]).start();
+async fn a_stored_session_survives_the_loss_of_its_node() {
+    let mut cluster = start();
+    subscriber(&on(&cluster, 0, "device").session(HOUR), "jobs").await.disconnect().await.unwrap();
+    let mut office = connect(&on(&cluster, 1, "office")).await;
+    publish(&mut office, "jobs", "before").await;
+
+    cluster.kill(0);
+
+    publish(&mut office, "jobs", "after").await;
+    let mut device = reconnect(&on(&cluster, 2, "device").session(HOUR)).await;
+    assert!(device.session_present);
+    assert_eq!(consume(&mut device, 2).await, ["before", "after"]);
+}
+
+#[tokio::test]
+async fn clients_of_running_nodes_wait_for_the_node_of_a_session_with_one_copy() {
+    let mut cluster = ClusterBuilder::new().single_copy().listeners(&["mqtt"]).start();
     let stored = |node| on(&cluster, node, "archiver").session(HOUR);
     subscriber(&stored(2), "t").await.disconnect().await.unwrap();
     let mut archiver = connect(&stored(1)).await;
@@ -244,7 +259,7 @@ async fn stored_sessions_follow_the_default_queue_type() {
 
 #[tokio::test]
 async fn a_clean_start_does_not_need_the_node_of_the_previous_session() {
-    let mut cluster = ClusterBuilder::new().listeners(&["mqtt"]).start();
+    let mut cluster = ClusterBuilder::new().single_copy().listeners(&["mqtt"]).start();
     drop(subscriber(&on(&cluster, 0, "device").session(HOUR), "jobs").await);
 
     cluster.pause(0);
@@ -365,7 +380,7 @@ async fn retained_messages_and_shared_subscriptions_survive_the_loss_of_their_le
 
 #[tokio::test]
 async fn a_refused_connect_keeps_the_will_of_a_killed_node() {
-    let mut cluster = ClusterBuilder::new().listeners(&["mqtt"]).start();
+    let mut cluster = ClusterBuilder::new().single_copy().listeners(&["mqtt"]).start();
     let mut watcher = subscriber(&on(&cluster, 2, "watcher"), "wills/#").await;
     let mut device = on(&cluster, 0, "device").session(HOUR).will(will("wills/d", "gone"));
     device.connect.keep_alive = 600;
@@ -373,7 +388,7 @@ async fn a_refused_connect_keeps_the_will_of_a_killed_node() {
 
     cluster.kill(0);
 
-    // Its classic session is on the killed node.
+    // The only copy of its session is on the killed node.
     assert!(on(&cluster, 1, "device").session(HOUR).connect().await.is_err());
     assert_eq!(consume(&mut watcher, 1).await, ["gone"]);
 }

@@ -30,9 +30,8 @@ fn payment(payload: &str, id: NonZeroU16, dup: bool) -> Publish {
 }
 
 /// Node 0 has the clients and their queues. Node 2 has a queue that delays the confirm.
-async fn a_crash_repeats_no_message(queue_type: &str) {
-    let builder = ClusterBuilder::new().listeners(&["mqtt"]);
-    let mut cluster = builder.set("mqtt.durable_queue_type", queue_type).start();
+async fn a_crash_repeats_no_message(builder: ClusterBuilder) {
+    let mut cluster = builder.listeners(&["mqtt"]).start();
     let (first, second) = (NonZeroU16::MIN, NonZeroU16::MAX);
     let mut billing = connect(&on(&cluster, 0, "billing")).await;
     billing.subscribe("pay", QoS::ExactlyOnce).await.unwrap();
@@ -42,8 +41,10 @@ async fn a_crash_repeats_no_message(queue_type: &str) {
     assert_eq!(consume(&mut billing, 1).await, ["confirmed"]);
 
     let api = cluster.api(2);
-    let classic = json!({"durable": true, "arguments": {"x-queue-type": "classic"}});
-    assert_eq!(api.put("queues/%2F/slow", &classic).status, 201);
+    let one_copy =
+        json!({"pattern": "^slow", "definition": {"ha-mode": "exactly", "ha-params": 1}});
+    assert_eq!(api.put("policies/%2F/one-copy", &one_copy).status, 201);
+    assert_eq!(api.put("queues/%2F/slow", &json!({"durable": true})).status, 201);
     let binding = json!({"routing_key": "pay"});
     assert_eq!(api.post("bindings/%2F/e/amq.topic/q/slow", &binding).status, 201);
     cluster.kill(2);
@@ -67,11 +68,11 @@ async fn a_crash_repeats_no_message(queue_type: &str) {
 }
 
 #[tokio::test]
-async fn a_crash_repeats_no_message_of_a_classic_session() {
-    a_crash_repeats_no_message("classic").await;
+async fn a_crash_repeats_no_message_of_a_session_with_one_copy() {
+    a_crash_repeats_no_message(ClusterBuilder::new().single_copy()).await;
 }
 
 #[tokio::test]
 async fn a_crash_repeats_no_message_of_a_replicated_session() {
-    a_crash_repeats_no_message("quorum").await;
+    a_crash_repeats_no_message(ClusterBuilder::new()).await;
 }

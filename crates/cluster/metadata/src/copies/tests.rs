@@ -51,12 +51,12 @@ fn a_durable_queue_has_copies_on_three_finalised_nodes() {
 }
 
 #[test]
-fn temporary_queues_and_mqtt_sessions_have_one_copy_whatever_the_policy() {
+fn temporary_queues_have_one_copy_whatever_the_policy() {
     let mut state = cluster(3, V2);
     state.apply(Command::PutPolicy(policy(&json!({"ha-mode": "all"})))).unwrap();
     let transient = DeclareQueue { durable: false, ..queue("transient") };
     let exclusive = DeclareQueue { durable: true, ..exclusive("exclusive", 1) };
-    for single in [transient, exclusive, queue("mqtt-subscription-deviceqos1")] {
+    for single in [transient, exclusive] {
         let single = declare(&mut state, single, 3);
         assert!(!single.has_raft_group(), "{}", single.name);
         assert_eq!(state.target_copies(&single, 3), 1);

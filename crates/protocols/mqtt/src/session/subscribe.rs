@@ -200,14 +200,14 @@ impl Session {
     pub(super) fn declaration(&self, source: &Source) -> Request {
         // A group must not depend on the node of its first member. It is deleted with its last one,
         // and expires only if it never gets any.
-        let (expiry, is_replicated) = match source {
+        let (expiry, is_quorum) = match source {
             Source::Shared(_) => (self.config.max_session_expiry, Some(true)),
-            Source::Own(_) => (self.client.expiry, self.config.replicates_sessions),
+            Source::Own(_) => (self.client.expiry, self.config.uses_quorum_queues),
         };
         let durable = expiry != SessionExpiry::AT_CLOSE;
         let mut arguments = FieldTable::default();
-        if let Some(is_replicated) = is_replicated.filter(|_| durable) {
-            client_api::mqtt::set_queue_type(&mut arguments, is_replicated);
+        if let Some(is_quorum) = is_quorum.filter(|_| durable) {
+            client_api::mqtt::set_queue_type(&mut arguments, is_quorum);
         }
         if let Some(ms) = expiry.queue_expiry().filter(|_| durable) {
             arguments.insert("x-expires".into(), AMQPValue::LongLongInt(ms.cast_signed()));

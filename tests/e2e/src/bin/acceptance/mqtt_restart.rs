@@ -56,7 +56,6 @@ struct Fleet {
 pub(crate) fn measure(devices: usize) -> Vec<Measurement> {
     let mut cluster = ClusterBuilder::new()
         .listeners(&["mqtt"])
-        .set("default_queue_type", "quorum")
         .set("journal.segment_size", "32MiB")
         .set("shutdown_timeout", "10s")
         .start();
@@ -76,7 +75,7 @@ pub(crate) fn measure(devices: usize) -> Vec<Measurement> {
     };
     let mut measurements =
         vec![fleet.wait_until(&format!("{devices} devices subscribe"), is_settled)];
-    assert_eq!(cluster.queue_info(0, "mqtt-subscription-d0qos1")["type"], "quorum");
+    cluster.await_copies(0, "mqtt-subscription-d0qos1");
     fleet.ledger().is_publishing = true;
     for (fault, (node, is_killed)) in FAULTS.into_iter().enumerate() {
         let acknowledged = fleet.ledger().acknowledged.len();

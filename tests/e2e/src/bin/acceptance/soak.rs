@@ -82,7 +82,6 @@ pub(crate) fn measure(minutes: usize, seed: u64) -> Measurement {
     let cluster = ClusterBuilder::new()
         .proxied()
         .listeners(&["mqtt", "stomp"])
-        .set("mqtt.durable_queue_type", "quorum")
         // Saved copies of the journal pair are kept for a day, and would look like a leak.
         .set("journal.max_saved_copies", "0")
         .start();
