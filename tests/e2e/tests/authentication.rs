@@ -109,7 +109,6 @@ fn start_with_service(timeout: &str, cache_ttl: &str) -> Option<(Broker, Arc<Mut
     let mut setup = NodeBuilder::new()
         .listeners(&["mqtt"])
         .set("auth.backends", "internal,http")
-        .set("auth.http.method", "post")
         .set("auth.http.cache_ttl", cache_ttl)
         .set("auth.http.timeout", timeout);
     for kind in ["user", "vhost", "resource", "topic"] {

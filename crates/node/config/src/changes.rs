@@ -82,6 +82,11 @@ impl EffectiveConfig {
                 self.origin("node.name") == Origin::Environment("RABBITMQ_DIST_PORT".into()),
                 "with a cookie, the node is named after its host and opens its peer port",
             ),
+            (
+                self.origin("auth.http.user_path") != Origin::Default
+                    && self.origin("auth.http.method") == Origin::Default,
+                "the HTTP backend gets POST requests, unless auth.http.method is \"get\"",
+            ),
         ];
         steps.into_iter().filter_map(|(applies, step)| applies.then_some(step))
     }
@@ -136,6 +141,7 @@ mod tests {
         };
         assert_eq!(count("listeners.metrics = \"127.0.0.1:1\""), 0);
         assert_eq!(count("definitions.path = \"a\""), 2);
+        assert_eq!(count("auth.http.user_path = \"http://a\""), 2);
     }
 
     #[test]

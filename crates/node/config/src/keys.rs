@@ -528,9 +528,9 @@ settings! {
         certificate_login: bool = false, FLAG;
         /// If true, a colon in a user name does not separate a virtual host.
         ignore_colons_in_username: bool = false, FLAG;
-        /// Type of the queues of sessions that outlive their connections. With "quorum", a session
-        /// survives the loss of a node. "vhost" selects "quorum" if the default queue type of the
-        /// virtual host is quorum or stream, and otherwise "classic".
+        /// Type of the queues of sessions that outlive their connections. "vhost" selects "quorum" if
+        /// the default queue type of the virtual host is quorum or stream, and otherwise "classic".
+        /// Either type has as many copies as other durable queues of that type.
         durable_queue_type: Option<QueueKind> = "vhost", choice![
             "vhost" => None,
             "classic" => Some(QueueKind::Classic),
@@ -614,9 +614,9 @@ settings! {
     }
 
     auth_http: AuthHttp in "auth.http." {
-        /// Request method of the HTTP backend. Prefer "post": with "get", passwords are part of
-        /// the URL, which servers often log.
-        method: HttpMethod = "get", choice!["get" => HttpMethod::Get, "post" => HttpMethod::Post];
+        /// Request method of the HTTP backend. With "get", passwords are part of the URL, which
+        /// servers often log.
+        method: HttpMethod = "post", choice!["get" => HttpMethod::Get, "post" => HttpMethod::Post];
         /// URL that verifies a user name and password.
         user_path: Option<String> = "", OPTIONAL_TEXT;
         /// URL that authorises access to a virtual host.

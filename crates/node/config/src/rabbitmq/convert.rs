@@ -186,6 +186,13 @@ pub(super) fn metrics_certificate(input: &Input<'_>) -> Converted<Entries> {
     Ok([certificate].into_iter().chain(metrics_listeners(input)?).collect())
 }
 
+/// A service that was written for RabbitMQ's default may accept no other method.
+pub(super) fn http_user_path(input: &Input<'_>) -> Converted<Entries> {
+    let method = input.get("auth_http.http_method").or(input.get("auth.http.method"));
+    let default = method.is_none().then(|| ("auth.http.method", "get".into()));
+    Ok([("auth.http.user_path", input.value.into())].into_iter().chain(default).collect())
+}
+
 pub(super) fn proxy_protocol(input: &Input<'_>) -> Converted {
     parse_flag(input.value)?;
     let mut listeners = Vec::new();

@@ -96,7 +96,7 @@ static RULES: Rules = &[
     ("auth_cache.cache_ttl", Combine("auth.http.cache_ttl", |input| Ok(["auth.http.cache_ttl", "auth.ldap.cache_ttl"].map(|key| (key, input.value.into())).into()))),
     ("auth_cache.*", Ignored("only the cache_ttl of auth.http and auth.ldap is configurable")),
     ("auth_http.http_method", Copy("auth.http.method")),
-    ("auth_http.user_path", Copy("auth.http.user_path")),
+    ("auth_http.user_path", Combine("auth.http.user_path", convert::http_user_path)),
     ("auth_http.vhost_path", Copy("auth.http.vhost_path")),
     ("auth_http.resource_path", Copy("auth.http.resource_path")),
     ("auth_http.topic_path", Copy("auth.http.topic_path")),

@@ -47,6 +47,18 @@ fn older_names_of_locators_and_queue_types_are_translated() {
 }
 
 #[test]
+fn only_the_keys_of_rabbitmq_put_passwords_into_urls_by_default() {
+    for (text, method) in [
+        ("auth.http.user_path = http://a/user", "\"post\""),
+        ("auth_http.user_path = http://a/user", "\"get\""),
+        ("auth_http.http_method = post\nauth_http.user_path = http://a/user", "\"post\""),
+        ("auth.http.method = post\nauth_http.user_path = http://a/user", "\"post\""),
+    ] {
+        assert_sets(text, &[("auth.http.method", method)]);
+    }
+}
+
+#[test]
 fn comments_quotes_and_variables_follow_rabbitmq() {
     assert_sets("default_pass = a b # note", &[("default_pass", "\"a b\"")]);
     assert_sets("default_pass = 'a#b' # note", &[("default_pass", "\"a#b\"")]);
