@@ -147,7 +147,8 @@ fn forwarded_headers_are_used_only_from_proxies() {
     let Some(mut deployment) = Deployment::start("amqp,amqps,https") else { return };
     let forged = [("x-forwarded-for", "192.0.2.9")];
     let whoami = |api: &Api| api.request_with_headers("GET", "/api/whoami", &forged, None).unwrap();
-    assert_eq!(whoami(&deployment.broker.api).status, 200);
+    // A proxy that is not declared cannot choose the address, and does not pass for a local client.
+    assert_eq!(whoami(&deployment.broker.api).reason(), "User can only log in via localhost");
     let proxied = Api::new(deployment.frontends["HTTP"]);
     assert_eq!(whoami(&proxied.login("alice", "secret")).status, 200);
     assert_eq!(whoami(&proxied).reason(), "User can only log in via localhost");

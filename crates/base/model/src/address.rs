@@ -54,8 +54,8 @@ impl fmt::Display for Address {
 pub struct ClientAddress {
     /// The socket's peer, or the client that a trusted proxy has reported.
     pub ip: IpAddr,
-    /// Whether the socket's peer acts for someone else: a trusted proxy, or a browser that runs a
-    /// page of another site.
+    /// Whether the socket's peer acts for someone else: a proxy, or a browser that runs a page of
+    /// another site.
     pub is_proxied: bool,
 }
 

@@ -43,7 +43,9 @@ impl Client {
         match self {
             Self::Network { address, is_tls, has_certificate, proxies, permit } => {
                 let (ip, is_https) = resolve(address.ip, *is_tls, request.headers(), proxies);
-                let is_proxied = address.is_proxied || names_public_site(request.headers());
+                let headers = request.headers();
+                let is_proxied =
+                    address.is_proxied || is_forwarded(headers) || names_public_site(headers);
                 let extensions = request.extensions_mut();
                 extensions.insert(ClientAddress { ip, is_proxied });
                 extensions.insert(permit.clone());
@@ -65,6 +67,12 @@ impl Client {
             }
         }
     }
+}
+
+/// Whether a proxy says that it has passed the request on. One on the node's own host would
+/// otherwise lend its clients the rights of local ones. The claim needs no trust, as it grants nothing.
+fn is_forwarded(headers: &HeaderMap) -> bool {
+    ["forwarded", "x-forwarded-for", "x-real-ip"].into_iter().any(|name| headers.contains_key(name))
 }
 
 /// Whether `Host` is a name that anyone could have registered. Its owner can point it at the
