@@ -2,6 +2,6 @@ apiVersion: v2
 name: leveret
 description: A RabbitMQ-compatible AMQP message broker
 type: application
-version: 0.5.0-dev
-appVersion: "0.5.0-dev"
+version: 0.5.0
+appVersion: "0.5.0"
 kubeVersion: ">=1.25.0-0"

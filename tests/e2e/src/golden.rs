@@ -3,6 +3,7 @@
 //! An archive holds the exported definitions, and either one data directory per node or a backup.
 
 mod content;
+mod safeguards;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -95,8 +96,7 @@ pub fn verify_directories(release: &Path, deployment: Deployment, shutdown: Shut
         assert!(!node.log().contains("rebuilding the metadata store"), "the store was discarded");
     }
     let check_redelivered = deployment == Deployment::Single && shutdown == Shutdown::Stopped;
-    extend_and_verify(&mut cluster, root.path(), check_redelivered);
-    content::verify_work_queues(&cluster, &read_export(root.path()), false);
+    extend_and_verify(&mut cluster, root.path(), check_redelivered, false);
 }
 
 /// Restores the archived backup into a single node and verifies its content.
@@ -105,8 +105,7 @@ pub fn verify_backup(release: &Path) {
     let mut cluster = prepare(ClusterBuilder::new(), Deployment::Single, root.path());
     start(&mut cluster);
     run_with_backup_file(&cluster, "restore", root.path());
-    extend_and_verify(&mut cluster, root.path(), true);
-    content::verify_work_queues(&cluster, &read_export(root.path()), true);
+    extend_and_verify(&mut cluster, root.path(), true, true);
 }
 
 /// Fills a new deployment, and calls `callback` to end it while some messages are unacknowledged.
@@ -121,6 +120,7 @@ fn with_content(deployment: Deployment, root: &Path, callback: impl FnOnce(&mut 
     };
     assert_eq!(cluster.api(0).put("journals/j", &journal).status, 201);
     await_state(&cluster, 0, &[state]);
+    safeguards::write(&cluster);
     let mut holder = content::write(&cluster);
     // A node closes its journal cleanly only if all clients reply to `connection.close`.
     let holder = std::thread::spawn(move || holder.await_close());
@@ -136,7 +136,12 @@ fn read_export(root: &Path) -> Value {
     serde_json::from_slice(&export).expect("parse definitions")
 }
 
-fn extend_and_verify(cluster: &mut Cluster, root: &Path, check_redelivered: bool) {
+fn extend_and_verify(
+    cluster: &mut Cluster,
+    root: &Path,
+    check_redelivered: bool,
+    is_restored: bool,
+) {
     let definitions = read_export(root);
     content::verify_definitions(cluster, &definitions);
     content::extend(cluster);
@@ -144,6 +149,8 @@ fn extend_and_verify(cluster: &mut Cluster, root: &Path, check_redelivered: bool
     start(cluster);
     content::verify_definitions(cluster, &definitions);
     content::verify_messages(cluster, check_redelivered);
+    content::verify_work_queues(cluster, &definitions, is_restored);
+    safeguards::verify(cluster, &definitions, is_restored);
 }
 
 fn prepare(builder: ClusterBuilder, deployment: Deployment, root: &Path) -> Cluster {
@@ -154,6 +161,10 @@ fn prepare(builder: ClusterBuilder, deployment: Deployment, root: &Path) -> Clus
         Deployment::Cluster => builder,
         Deployment::Pair => builder.set_on(2, "node.role", "witness"),
     };
+    let builder = builder
+        .listeners(&["mqtt"])
+        .set("mqtt.max_session_expiry", "none")
+        .set("definitions.path", safeguards::DEFINITIONS_FILE);
     let mut cluster = builder.prepare();
     for (index, node) in cluster.nodes.iter_mut().enumerate() {
         let directory = root.join(node_name(index));

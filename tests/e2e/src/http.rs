@@ -90,6 +90,22 @@ impl Api {
         response.json()
     }
 
+    /// Returns the body, reason and source of each message that `/` has set aside, sorted.
+    pub fn set_aside(&self) -> Vec<String> {
+        let page = self.get("queues/%2F/amq.set-aside/messages");
+        let page = if page.status == 200 { page.json() } else { Value::Null };
+        let describe = |item: &Value| {
+            let headers = &item["properties"]["headers"];
+            let fields =
+                [&item["payload"], &headers["x-set-aside-reason"], &headers["x-set-aside-source"]];
+            fields.map(|field| field.as_str().unwrap_or("?")).join(" ")
+        };
+        let items = page["items"].as_array().into_iter().flatten();
+        let mut found: Vec<_> = items.map(describe).collect();
+        found.sort();
+        found
+    }
+
     /// `PUT /api/PATH`.
     pub fn put(&self, path: &str, body: &Value) -> HttpResponse {
         self.call("PUT", path, Some(&body.to_string()))

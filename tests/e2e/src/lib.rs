@@ -8,6 +8,7 @@
 
 #![allow(clippy::missing_errors_doc, reason = "errors are broker responses that the tests inspect")]
 
+pub mod amqp10;
 pub mod broker;
 pub mod cgroup;
 pub mod client;

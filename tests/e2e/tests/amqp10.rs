@@ -1,9 +1,8 @@
 //! AMQP 1.0 with third-party clients. The conformance tests have the rules for each type of queue.
 
-pub(crate) mod client;
-
 use std::process::Command;
 
+use e2e::amqp10::{Client, Received, scheduled, take, text, text_of};
 use e2e::broker::Broker;
 use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder, quorum_arguments};
@@ -18,7 +17,6 @@ use fe2o3_amqp::transaction::{
 use fe2o3_amqp::types::messaging::{ApplicationProperties, Footer, Message, Properties};
 use serde_json::json;
 
-use self::client::{Client, Received, scheduled, take, text, text_of};
 use crate::client_interop::run_with_timeout;
 use crate::set_aside::await_stored;
 

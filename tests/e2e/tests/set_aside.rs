@@ -16,24 +16,9 @@ use serde_json::{Value, json};
 
 const STORE: &str = "queues/%2F/amq.set-aside";
 
-/// The body, reason and source of each message in the store, sorted.
-fn stored(api: &Api) -> Vec<String> {
-    let page = api.get(&format!("{STORE}/messages"));
-    let page = if page.status == 200 { page.json() } else { Value::Null };
-    let describe = |item: &Value| {
-        let headers = &item["properties"]["headers"];
-        let fields =
-            [&item["payload"], &headers["x-set-aside-reason"], &headers["x-set-aside-source"]];
-        fields.map(|field| field.as_str().unwrap_or("?")).join(" ")
-    };
-    let mut found: Vec<_> = page["items"].as_array().into_iter().flatten().map(describe).collect();
-    found.sort();
-    found
-}
-
 pub(crate) fn await_stored(api: &Api, expected: &[&str]) {
     let expected: Vec<String> = expected.iter().map(|&line| line.to_owned()).collect();
-    until_equal("the messages are set aside", &expected, || stored(api));
+    until_equal("the messages are set aside", &expected, || api.set_aside());
 }
 
 fn confirming(cluster: &Cluster, node: usize) -> Client {
@@ -293,7 +278,7 @@ fn a_user_sees_and_removes_only_the_messages_of_sources_that_it_may_read() {
     for queue in ["ann1", "ann2", "ann3", "ann4"] {
         assert!(publish(&mut client, queue, &properties, "own"));
     }
-    assert_eq!((stored(&ann).len(), stored(&eve).len()), (4, 0));
+    assert_eq!((ann.set_aside().len(), eve.set_aside().len()), (4, 0));
     assert_eq!(ann.get_json(&format!("{STORE}/messages?body=secret"))["scanned"], 4);
     let first_id = |api: &Api| api.get_json(&format!("{STORE}/messages"))["items"][0]["id"].clone();
     let (foreign, own) = (first_id(&api), first_id(&ann));
@@ -320,7 +305,7 @@ fn a_user_sees_and_removes_only_the_messages_of_sources_that_it_may_read() {
     assert!(publish(&mut client, "ann5", &properties, "late"));
     let purge = format!("{STORE}/contents?shown={}", preview["token"].as_str().unwrap());
     assert_eq!(ann.delete(&purge).status, 204);
-    assert_eq!(stored(&ann), ["late no_queue ann5"]);
+    assert_eq!(ann.set_aside(), ["late no_queue ann5"]);
     assert_eq!(ann.delete(&format!("{STORE}/contents")).status, 204);
     assert_eq!(api.delete(&format!("loss/{STORE}/contents")).json()["messages"], 1100);
 }
@@ -341,7 +326,7 @@ fn a_replay_returns_each_message_to_its_source_without_its_label() {
     for queue in ["ann-new", "ann-never", "bob"] {
         assert!(publish(&mut client, queue, &Properties::default(), "c"));
     }
-    until("all are set aside", || stored(&api).len() == 5);
+    until("all are set aside", || api.set_aside().len() == 5);
     for queue in ["ann-new", "bob", "due1", "due2"] {
         client.declare_queue(1, queue, DURABLE, &table! {}).unwrap();
     }
@@ -377,7 +362,7 @@ fn a_replay_returns_each_message_to_its_source_without_its_label() {
         let all = api.get_json("shovels");
         all.as_array().unwrap().iter().filter(|it| it["reason"].is_string()).count() == 2
     });
-    assert_eq!(stored(&api), ["c no_queue bob"]);
+    assert_eq!(api.set_aside(), ["c no_queue bob"]);
     assert_eq!(api.get_json("queues/%2F/bob/messages")["items"][0]["payload"], "stays");
 }
 
@@ -408,7 +393,7 @@ async fn the_messages_of_an_mqtt_session_stay_with_its_owner() {
 
     let mut device = connect("eve").connect().await.unwrap();
     device.subscribe("t", QoS::AtLeastOnce).await.unwrap();
-    assert_eq!([&api, &ann, &eve].map(|user| stored(user).len()), [1, 1, 0]);
+    assert_eq!([&api, &ann, &eve].map(|user| user.set_aside().len()), [1, 1, 0]);
     assert_eq!(run_move(&api, json!({"replay": true}))["skip_reasons"]["access_refused"], 1);
 }
 
@@ -483,12 +468,12 @@ fn a_restore_adds_the_messages_of_a_backup_to_the_store_of_its_target() {
 
     let target = ClusterBuilder::new().size(1).start();
     ctl(&target.api(0), &["restore", "--skip", "vhost 'other'", path]);
-    assert_eq!(stored(&target.api(0)), saved);
+    assert_eq!(target.api(0).set_aside(), saved);
 
     let target = ClusterBuilder::new().size(1).start();
     assert!(publish(&mut confirming(&target, 0), "q", &Properties::default(), "early"));
     ctl(&target.api(0), &["restore", path]);
-    assert_eq!(stored(&target.api(0)), [saved[0], "early no_queue q", saved[1]]);
+    assert_eq!(target.api(0).set_aside(), [saved[0], "early no_queue q", saved[1]]);
 }
 
 #[test]
@@ -590,7 +575,7 @@ fn the_messages_of_an_exclusive_queue_stay_private_after_its_end() {
     await_stored(&api, &["secret dead_letter_unroutable ann.own"]);
     drop(client);
     until("the queue ends", || api.get("queues/%2F/ann.own").status == 404);
-    assert_eq!(stored(&add_user(&api, "ann")).len(), 0);
+    assert_eq!(add_user(&api, "ann").set_aside().len(), 0);
     assert_eq!(api.put("queues/%2F/ann.own", &json!({"durable": true})).status, 201);
     assert_eq!(run_move(&api, json!({"replay": true}))["skip_reasons"]["access_refused"], 1);
 }

@@ -140,10 +140,11 @@ mod tests {
 
     #[test]
     fn alarms_match_golden() {
-        let samples = [true, false].map(|memory| ResourceReport {
+        let samples = [(true, false), (false, false), (false, true)];
+        let samples = samples.map(|(memory, is_disk_stalled)| ResourceReport {
             alarms: Alarms { memory, disk: !memory, journal_full: false },
             marks: memory.then_some((QueueId(7), FlowReason::DiskShortage)).into_iter().collect(),
-            is_disk_stalled: false,
+            is_disk_stalled,
         });
         let decode = |bytes| ResourceReport::decode(bytes).unwrap();
         golden::assert_values("alarms", &samples, |it| it.encode(V2), decode);

@@ -36,8 +36,11 @@ fn assert_golden(name: &str, encoded: impl IntoIterator<Item = impl AsRef<[u8]>>
 #[test]
 fn commands_match_golden() {
     let commands = examples::<Command>();
-    // The examples gain every new field, so only the stored commands must keep their encoding.
-    let lines = golden::name_samples(&commands, Command::encode);
+    // The examples gain every new field, so each cluster version stores its own.
+    let mut lines = golden::name_samples(&commands, Command::encode);
+    for (name, _) in &mut lines {
+        *name = format!("{name}.v{}", model::version::LATEST);
+    }
     for (name, bytes) in golden::load("metadata-commands", &lines) {
         assert_eq!(Command::decode(&bytes).map(|command| command.encode()), Ok(bytes), "{name}");
     }

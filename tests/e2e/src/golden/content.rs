@@ -21,13 +21,13 @@ use crate::wait::{until, until_equal};
 const KINDS: [&str; 3] = ["classic", "quorum", "journal"];
 /// Suffixes of the queues with a message in each state. The quorum queues differ in whether these
 /// states are recovered from a Raft snapshot or from the log.
-const HISTORIES: [&str; 2] = ["snapshot", "log"];
+pub(super) const HISTORIES: [&str; 2] = ["snapshot", "log"];
 /// Ten years, the longest TTL that the broker accepts.
 const TTL_SECONDS: u64 = 315_360_000;
 /// Prefixes of the queues with message groups.
 const GROUP_MODES: [&str; 2] = ["ordered", "fair"];
 /// Fifty years, so that an archived retry does not become due.
-const RETRY_DELAY_MILLIS: i64 = 50 * 365 * 86_400_000;
+pub(super) const RETRY_DELAY_MILLIS: i64 = 50 * 365 * 86_400_000;
 
 fn arguments(kind: &str) -> Table {
     match kind {
@@ -63,11 +63,11 @@ fn now_seconds() -> u64 {
 }
 
 #[track_caller]
-fn assert_success(response: &HttpResponse) {
+pub(super) fn assert_success(response: &HttpResponse) {
     assert!(response.status < 300, "{}", response.text());
 }
 
-fn publish(client: &mut Client, exchange: &str, key: &str, id: &str) {
+pub(super) fn publish(client: &mut Client, exchange: &str, key: &str, id: &str) {
     client.open_channel(2).expect("open channel");
     client.confirm_select(2).expect("enable confirms");
     client.publish(2, exchange, key, &properties(id), body(id)).expect("publish");
@@ -171,13 +171,13 @@ fn write_paused_queue(api: &Api, client: &mut Client, queue: &str, kind: &str) {
     }
 }
 
-fn await_field(cluster: &Cluster, queue: &str, field: &str, expected: &Value) {
+pub(super) fn await_field(cluster: &Cluster, queue: &str, field: &str, expected: &Value) {
     until_equal(&format!("{queue} reports {field}"), expected, || {
         cluster.queue_info(0, queue)[field].clone()
     });
 }
 
-fn take_queue_snapshot(api: &Api, queue: &str) {
+pub(super) fn take_queue_snapshot(api: &Api, queue: &str) {
     let path = format!("queues/quorum/%2F/{queue}");
     assert_success(&api.post(&format!("{path}/checkpoint"), &json!({})));
     until("every member has a snapshot", || {
@@ -214,9 +214,12 @@ pub(super) fn verify_definitions(cluster: &Cluster, export: &Value) {
     for node in cluster.reachable() {
         let actual = cluster.api(node).get_json("definitions");
         for (section, objects) in export.as_object().expect("definitions") {
-            // A restore keeps the cluster ID of its target.
-            let objects = objects.as_array().into_iter().flatten();
-            for object in objects.filter(|object| object["name"] != "internal_cluster_id") {
+            // A restore keeps the cluster ID of its target, and a link renames its exchange at every start.
+            let is_stable = |object: &&Value| {
+                let is_of_link = section != "queues" && object.to_string().contains("federation: ");
+                object["name"] != "internal_cluster_id" && !is_of_link
+            };
+            for object in objects.as_array().into_iter().flatten().filter(is_stable) {
                 // A restore also keeps the target's hash of the default password.
                 let mut object = object.clone();
                 if section == "users" && object["name"] == "guest" {
@@ -328,7 +331,7 @@ fn verify_paused_queue(cluster: &Cluster, queue: &str) {
 }
 
 /// Checks that the queue delivers exactly the sorted `ids`, in any order, and then acknowledges them.
-fn verify_deliverable(client: &mut Client, queue: &str, ids: &[&str]) {
+pub(super) fn verify_deliverable(client: &mut Client, queue: &str, ids: &[&str]) {
     let mut messages: Vec<_> = ids.iter().map(|_| client.await_get_unacked(1, queue)).collect();
     messages.sort_by_key(Delivery::text);
     assert_eq!(message_ids(&messages), ids, "{queue}");
@@ -340,7 +343,7 @@ fn verify_deliverable(client: &mut Client, queue: &str, ids: &[&str]) {
 }
 
 /// Waits for `count` messages, empties the queue, and checks each body and its properties.
-fn drain(cluster: &Cluster, queue: &str, count: u32) -> Vec<Delivery> {
+pub(super) fn drain(cluster: &Cluster, queue: &str, count: u32) -> Vec<Delivery> {
     cluster.await_depth(0, queue, count);
     let messages = cluster.channel(0).drain_queue(1, queue).expect("drain");
     for message in &messages {
@@ -363,6 +366,6 @@ fn message_id(message: &Delivery) -> &str {
     message.properties.message_id.as_deref().unwrap_or_default()
 }
 
-fn message_ids(messages: &[Delivery]) -> Vec<&str> {
+pub(super) fn message_ids(messages: &[Delivery]) -> Vec<&str> {
     messages.iter().map(message_id).collect()
 }

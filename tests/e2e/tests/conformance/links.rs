@@ -1,12 +1,12 @@
 //! The rules for links of AMQP 1.0.
 
+use e2e::amqp10::{Client, take, text};
 use e2e::cluster::Cluster;
 use e2e::wait::until_equal;
 use fe2o3_amqp::types::messaging::Source;
 use fe2o3_amqp::types::primitives::Value;
 
 use super::{NAME, Store, await_messages};
-use crate::amqp10::client::{Client, take, text};
 
 /// Starts at the first message.
 fn source<S: Store>() -> Source {

@@ -676,3 +676,4 @@ mod delay;
 mod retained;
 mod scheduling;
 mod stream;
+mod version_2;

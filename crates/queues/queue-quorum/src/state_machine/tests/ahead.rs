@@ -5,7 +5,7 @@ use super::*;
 const CONSUMER: ConsumerId = ConsumerId(1);
 
 /// Of six messages, node A has received four for a consumer with a prefetch of 1.
-fn running_ahead() -> Fixture {
+pub(super) fn running_ahead() -> Fixture {
     let mut fixture = Fixture::new();
     fixture.apply_next(A, &vec![publish(); 6]);
     let run_ahead = QueueCommand::RunAhead { consumer: CONSUMER, count: 3 };

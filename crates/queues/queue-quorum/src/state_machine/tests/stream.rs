@@ -94,8 +94,8 @@ fn requests_for_other_types_get_a_reply() {
     assert_eq!(replies(&outputs), ["Empty", "Empty", "Purged(0)"]);
 }
 
-#[test]
-fn one_standby_takes_over_when_the_active_consumer_is_lost() {
+/// Node A has the active consumer, and node B two standbys.
+pub(super) fn with_standbys() -> Fixture {
     let mut fixture = Fixture::with_settings(&settings(0));
     for (origin, id) in [(A, 1), (B, 2), (B, 3)] {
         let QueueCommand::Consume(mut spec) = consume(origin, id, 1) else { unreachable!() };
@@ -104,6 +104,12 @@ fn one_standby_takes_over_when_the_active_consumer_is_lost() {
             .insert("x-single-active-consumer".into(), true.into());
         fixture.apply_next(origin, &[QueueCommand::Consume(spec)]);
     }
+    fixture
+}
+
+#[test]
+fn one_standby_takes_over_when_the_active_consumer_is_lost() {
+    let mut fixture = with_standbys();
     fixture.reload();
     assert_eq!(fixture.machine.standbys(), [ConsumerId(2), ConsumerId(3)]);
     fixture.apply_internal(QueueCommand::NodeLost { node: A.node });

@@ -9,20 +9,20 @@ use fe2o3_amqp::types::messaging::{AmqpValue, Body, Message, MessageAnnotations,
 use fe2o3_amqp::types::primitives::Value;
 use fe2o3_amqp::{Connection, Delivery, Receiver, Sender, Session};
 
-pub(crate) type Received = Delivery<Body<Value>>;
+pub type Received = Delivery<Body<Value>>;
 
 /// A connection with one session.
-pub(crate) struct Client {
-    pub(crate) session: SessionHandle<()>,
+pub struct Client {
+    pub session: SessionHandle<()>,
     _connection: ConnectionHandle<()>,
     links: u32,
 }
 
 impl Client {
-    pub(crate) async fn connect(address: SocketAddr) -> Self {
+    pub async fn connect(address: SocketAddr) -> Self {
         let url = format!("amqp://guest:guest@{address}");
-        let mut connection = Connection::open("test", &*url).await.unwrap();
-        let session = Session::begin(&mut connection).await.unwrap();
+        let mut connection = Connection::open("test", &*url).await.expect("connect");
+        let session = Session::begin(&mut connection).await.expect("begin a session");
         Self { session, _connection: connection, links: 0 }
     }
 
@@ -31,34 +31,34 @@ impl Client {
         format!("link-{}", self.links)
     }
 
-    pub(crate) async fn sender(&mut self, address: &str) -> Sender {
+    pub async fn sender(&mut self, address: &str) -> Sender {
         let name = self.link_name();
-        Sender::attach(&mut self.session, name, address).await.unwrap()
+        Sender::attach(&mut self.session, name, address).await.expect("attach")
     }
 
-    pub(crate) async fn receiver(&mut self, source: impl Into<Source>, credit: u32) -> Receiver {
+    pub async fn receiver(&mut self, source: impl Into<Source>, credit: u32) -> Receiver {
         let builder = Receiver::builder().name(self.link_name()).source(source);
         let attach = builder.credit_mode(CreditMode::Manual).attach(&mut self.session);
-        let mut receiver = attach.await.unwrap();
-        receiver.set_credit(credit).await.unwrap();
+        let mut receiver = attach.await.expect("attach");
+        receiver.set_credit(credit).await.expect("grant credit");
         receiver
     }
 
-    pub(crate) async fn send(&mut self, address: &str, message: Message<Body<Value>>) -> Outcome {
-        self.sender(address).await.send(message).await.unwrap()
+    pub async fn send(&mut self, address: &str, message: Message<Body<Value>>) -> Outcome {
+        self.sender(address).await.send(message).await.expect("send")
     }
 }
 
-pub(crate) fn text(body: &str) -> Message<Body<Value>> {
+pub fn text(body: &str) -> Message<Body<Value>> {
     Message::builder().body(Body::Value(AmqpValue(body.into()))).build()
 }
 
-pub(crate) fn scheduled(body: &str, delay_ms: i64) -> Message<Body<Value>> {
+pub fn scheduled(body: &str, delay_ms: i64) -> Message<Body<Value>> {
     let annotations = MessageAnnotations::builder().insert("x-opt-delivery-delay", delay_ms);
     Message { message_annotations: Some(annotations.build()), ..text(body) }
 }
 
-pub(crate) fn text_of(delivery: &Received) -> &str {
+pub fn text_of(delivery: &Received) -> &str {
     let Body::Value(AmqpValue(Value::String(text))) = delivery.body() else {
         panic!("{:?} is no text", delivery.body())
     };
@@ -66,11 +66,11 @@ pub(crate) fn text_of(delivery: &Received) -> &str {
 }
 
 /// Receives and accepts `count` messages.
-pub(crate) async fn take(receiver: &mut Receiver, count: usize) -> Vec<String> {
+pub async fn take(receiver: &mut Receiver, count: usize) -> Vec<String> {
     let mut bodies = Vec::new();
     for _ in 0..count {
-        let delivery: Received = receiver.recv().await.unwrap();
-        receiver.accept(&delivery).await.unwrap();
+        let delivery: Received = receiver.recv().await.expect("receive");
+        receiver.accept(&delivery).await.expect("accept");
         bodies.push(text_of(&delivery).to_owned());
     }
     bodies
