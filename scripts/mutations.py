@@ -14,8 +14,9 @@ A build takes minutes, so all patches share one. A patched function contains eac
 body, and the variable MUTATION selects one at run time. A patch may therefore change only the
 bodies of functions that are not `const`.
 
-The build uses the work tree, for its cache. Do not edit or build it meanwhile. If this script is
-killed while it builds, `git restore crates` removes the patches.
+The build uses the work tree, for its cache. Commit your work first, and do not edit or build
+meanwhile: if this script is killed while it builds, `git restore crates` must remove the patches.
+The binaries in target/debug obey MUTATION until the next build.
 """
 
 import os

@@ -1,4 +1,4 @@
-//! On-disk encoding of segment headers, records and trailers. See `docs/journal-format.md`.
+//! On-disk encoding of segment headers, records and trailers. See `FORMAT.md`.
 //!
 //! ```text
 //! record   crc u32 · length u32 · kind u8 · meta length u8 · flags u16 · extra u32     16 bytes

@@ -4,7 +4,7 @@
 //! released. Each instance owns one directory. A single writer thread takes all pending operations,
 //! writes them as a batch, syncs once and then advances the durable watermark.
 //!
-//! Start reading at [`journal`] and [`op`]. `docs/journal-format.md` describes the on-disk format.
+//! Start reading at [`journal`] and [`op`]. `FORMAT.md` describes the on-disk format.
 
 #![allow(
     clippy::cast_possible_truncation,
