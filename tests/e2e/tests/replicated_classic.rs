@@ -20,12 +20,14 @@ fn setup() -> ClusterBuilder {
     ClusterBuilder::new().set(&format!("{RECONCILIATION}.trigger_interval"), "200ms")
 }
 
+fn opt_out() -> serde_json::Value {
+    json!({"pattern": "^single", "definition": {"ha-mode": "exactly", "ha-params": 1}})
+}
+
 /// Starts three nodes, on which queues whose names start with `single` have one copy.
 fn start() -> Cluster {
     let cluster = setup().start();
-    let opt_out =
-        json!({"pattern": "^single", "definition": {"ha-mode": "exactly", "ha-params": 1}});
-    assert_eq!(cluster.api(0).put("policies/%2F/single", &opt_out).status, 201);
+    assert_eq!(cluster.api(0).put("policies/%2F/single", &opt_out()).status, 201);
     cluster
 }
 
@@ -232,6 +234,20 @@ fn conversion_keeps_a_paged_backlog_and_disturbs_no_client() {
     let messages = cluster.channel(1).consume_ready(1, "single.backlog").unwrap();
     assert!(messages.iter().all(|it| !it.redelivered));
     assert!(messages.iter().map(Delivery::text).eq((2..BACKLOG).map(|n| n.to_string())));
+}
+
+#[test]
+fn conversions_leave_capacity_for_new_queues() {
+    // This limit admits 682 queues with one copy, or half as many groups.
+    let mut cluster = setup().set("memory.limit", "64MiB").start();
+    assert_eq!(cluster.api(0).put("policies/%2F/single", &opt_out()).status, 201);
+    let (mut client, names) = (cluster.channel(0), (0..520).map(|n| format!("single.{n}")));
+    client.declare_durable_queues(1, &names.collect::<Vec<_>>()).unwrap();
+
+    assert_eq!(cluster.api(0).delete("policies/%2F/single").status, 204);
+
+    cluster.node(0).await_log("classic queues keep one copy");
+    client.declare_queue(1, "new", DURABLE, &table! {}).unwrap();
 }
 
 #[test]

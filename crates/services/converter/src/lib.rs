@@ -1,8 +1,8 @@
 //! Converts the running classic queues that only this node stores into Raft groups of one member,
 //! which reconciliation then grows. See `docs/design/queues.md` for the reasons.
 //!
-//! This module chooses the queues, smallest first and as far as the disks have room. `conversion`
-//! converts one.
+//! This module chooses the queues, smallest first and as far as the disks and the capacity for
+//! queues have room. `conversion` converts one.
 
 mod conversion;
 mod source;
@@ -111,6 +111,7 @@ impl Converter {
         let Services { metadata, reconciler, segment_bytes, .. } = &self.services;
         // The inputs of the last round that found nothing to do.
         let (mut settled, mut retries) = ((Weak::new(), None), Retries::new());
+        let mut was_held = false;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let (state, settings) = (metadata.state(), reconciler.settings());
@@ -130,6 +131,18 @@ impl Converter {
             if due.is_empty() && self.delete_empty_journals(&state).await {
                 settled = (Arc::downgrade(&state), copies);
                 retries.clear();
+            }
+            let is_held = !due.is_empty() && !is_evacuating && self.is_capacity_low();
+            if is_held && !was_held {
+                tracing::warn!(
+                    queues = due.len(),
+                    "classic queues keep one copy, because the capacity for queues is running \
+                     out; raise memory.limit"
+                );
+            }
+            was_held = is_held;
+            if is_held {
+                continue;
             }
             let now = Instant::now();
             due.retain(|it| is_evacuating || retries.get(&it.id).is_none_or(|(at, _)| *at <= now));
@@ -176,23 +189,42 @@ impl Converter {
                 && (is_forced || room.fits(total - room.margin))
         });
         let large = sources.split_off(sources.partition_point(|it| it.bytes <= SMALL_BYTES));
-        let (count, mut failures) = (sources.len() + large.len(), Vec::new());
+        let (mut converted, mut failures) = (0_usize, Vec::new());
         for (sources, concurrency) in [(sources, MAX_CONCURRENT), (large, 1)] {
             let conversions: Vec<_> = sources
                 .into_iter()
                 .map(|source| async move {
+                    if !is_forced && self.is_capacity_low() {
+                        return None;
+                    }
                     let result = Conversion { source: &source, room }.run().await;
-                    result.err().map(|error| (source.queue, error))
+                    Some(result.map_err(|error| (source.queue, error)))
                 })
                 .collect();
             let results = futures_util::stream::iter(conversions).buffer_unordered(concurrency);
-            failures.extend(results.collect::<Vec<_>>().await.into_iter().flatten());
+            for result in results.collect::<Vec<_>>().await.into_iter().flatten() {
+                match result {
+                    Ok(()) => converted += 1,
+                    Err(failure) => failures.push(failure),
+                }
+            }
         }
-        if count > failures.len() {
-            let queues = count - failures.len();
-            tracing::info!(queues, "converted classic queues, which can now get further copies");
+        if converted > 0 {
+            tracing::info!(
+                queues = converted,
+                "converted classic queues, which can now get further copies"
+            );
         }
         failures
+    }
+
+    /// A group takes more of the capacity for queues than one copy, so converting them all could
+    /// make the cluster refuse the declarations of applications.
+    fn is_capacity_low(&self) -> bool {
+        let metadata = &self.services.metadata;
+        let capacity = metadata.local_node.capacity.load(Ordering::Relaxed);
+        let [queues, _] = metadata.state().capacity_reports(capacity);
+        queues.usage.is_low()
     }
 
     /// The bytes for which enough running peers have room to complete a group.

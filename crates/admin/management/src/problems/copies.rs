@@ -36,7 +36,7 @@ fn explain_single_copy(state: &State, queue: &Queue, target: u64) -> Option<&'st
         _ if !state.is_convertible(queue) => Some("The queue's journal has no backup."),
         _ => Some(
             "The queue waits for its conversion, which needs reconciliation to be enabled, and three \
-             running nodes with disk space for it.",
+             running nodes with disk space and memory for it.",
         ),
     }
 }
