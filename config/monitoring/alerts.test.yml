@@ -840,6 +840,10 @@ tests:
         values: 500x90
       - series: rabbitmq_detailed_queue_consumers{job="leveret-queues", instance="a", vhost="/", queue="parked"}
         values: 0x90
+      - series: rabbitmq_detailed_queue_messages_ready{job="leveret-queues", instance="a", vhost="/", queue="mqtt-subscription-dqos1"}
+        values: 10+1x40
+      - series: rabbitmq_detailed_queue_consumers{job="leveret-queues", instance="a", vhost="/", queue="mqtt-subscription-dqos1"}
+        values: 0x90
     alert_rule_test:
       - eval_time: 15m
         alertname: LeveretBacklogWithoutConsumers

@@ -375,7 +375,7 @@ groups:
 
       - alert: LeveretBacklogWithoutConsumers
         expr: |
-          rabbitmq_detailed_queue_messages_ready{job=~".*leveret-queues", queue!~"amq.mqtt.retained|amq.set-aside"} >= 10
+          rabbitmq_detailed_queue_messages_ready{job=~".*leveret-queues", queue!~"amq.mqtt.retained|amq.set-aside|mqtt-subscription-.*"} >= 10
           and delta(rabbitmq_detailed_queue_messages_ready[10m]) > 0
           and rabbitmq_detailed_queue_consumers == 0
           unless on (vhost, queue) leveret_stream_next_offset

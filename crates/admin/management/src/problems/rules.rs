@@ -508,10 +508,11 @@ fn check_queue(
     }
     let settings = facts.state.effective_queue(queue);
     scheduling::check(queue, &settings.scheduling, &info.stats, facts.now_ms, findings);
-    // A queue whose messages expire into another queue has no consumers by design.
+    // An offline MQTT session has no consumers by design, nor has a queue that expires into another.
     let expires_into_queue = settings.ttl.is_some() && settings.dead_letter_exchange.is_some();
     if let Some(detail) = unconsumed_backlog(&info.stats, facts.now_ms)
         && !expires_into_queue
+        && !queue.name.starts_with(model::mqtt::SESSION_QUEUE_PREFIX)
     {
         let cause = "Messages are waiting in a queue that is in use but has no consumers.";
         let object = ProblemExample::queue(queue).with_detail(detail);

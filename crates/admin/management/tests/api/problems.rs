@@ -307,10 +307,10 @@ async fn hanging_disk_is_the_only_problem_of_its_node() {
     assert_eq!(list[0]["remedy"], "Check the node's storage and its kernel log.");
 }
 
-#[tokio::test(start_paused = true)]
-async fn delay_queue_may_have_a_backlog_without_consumers() {
+/// A cluster whose queue `name` has a backlog and no consumers.
+fn with_unconsumed_backlog(name: &str) -> TestApi {
     let api = setup_cluster();
-    let queue = declare(&api, "q", &ALL, RaftRole::Follower);
+    let queue = declare(&api, name, &ALL, RaftRole::Follower);
     let stats = QueueStats {
         ready: 50,
         oldest_ready_ms: Some(1),
@@ -329,6 +329,18 @@ async fn delay_queue_may_have_a_backlog_without_consumers() {
     });
     api.node.add_node("leveret@b", leader);
     api.node.add_node("leveret@c", peer_report(C, &[queue]));
+    api
+}
+
+#[tokio::test(start_paused = true)]
+async fn offline_mqtt_session_may_have_a_backlog() {
+    let api = with_unconsumed_backlog("mqtt-subscription-deviceqos1");
+    assert_eq!(problems(&api).await, json!([]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn delay_queue_may_have_a_backlog_without_consumers() {
+    let api = with_unconsumed_backlog("q");
     assert_eq!(kinds(&problems(&api).await), ["queue_without_consumers"]);
     let definition = json!({"message-ttl": 600_000, "dead-letter-exchange": ""});
     let policy = json!({"pattern": "^q$", "apply-to": "queues", "definition": definition});
