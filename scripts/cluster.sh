@@ -72,8 +72,11 @@ trap '' TTIN
 
 for node in a b c; do start_node $node; done
 print_help
+line=
 while true; do
-    if read -r -t 1 command node 2>/dev/null; then
+    if IFS= read -r -t 1 part 2>/dev/null; then
+        read -r command node <<<"$line$part"
+        line=
         case "$command $node" in
             "kill "[abc]) kill_node "$node"; echo "node $node is down; type 'start $node' or 'wipe $node'" ;;
             "start "[abc]) start_node "$node" ;;
@@ -85,6 +88,9 @@ while true; do
     elif (($? <= 128)); then
         # The input is closed, so `read` did not wait.
         sleep 1
+    else
+        # The timeout can fall in the middle of a line.
+        line+=$part
     fi
     report_exits
 done
