@@ -1,5 +1,6 @@
 //! Starts the current build on archived data directories and backups.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use e2e::client::connect::ConnectOptions;
@@ -12,36 +13,74 @@ use e2e::table;
 use e2e::wait::until;
 use serde_json::json;
 
-/// Verifies an archive of the current build, and then both archives of every release.
-fn verify(deployment: Deployment, shutdown: Shutdown) {
+/// Defines the tests of each release, so that no test grows with the number of releases.
+macro_rules! releases {
+    ($($module:ident: $version:literal),+ $(,)?) => {
+        $(mod $module {
+            use super::*;
+
+            #[test]
+            fn node_keeps_its_content() {
+                verify_release($version, Deployment::Single);
+            }
+
+            #[test]
+            fn cluster_keeps_its_content() {
+                verify_release($version, Deployment::Cluster);
+            }
+
+            #[test]
+            fn pair_keeps_its_content() {
+                verify_release($version, Deployment::Pair);
+            }
+
+            #[test]
+            fn backup_is_restored() {
+                golden::verify_backup(&Path::new(golden::DIRECTORY).join($version));
+            }
+        })+
+
+        #[test]
+        fn every_release_is_tested() {
+            let tested = [$(Path::new(golden::DIRECTORY).join($version)),+];
+            assert_eq!(BTreeSet::from(tested), BTreeSet::from_iter(golden::releases()));
+        }
+    };
+}
+
+releases! { v0_3_0: "0.3.0", v0_4_0: "0.4.0", v0_5_0: "0.5.0" }
+
+fn verify_release(version: &str, deployment: Deployment) {
+    let release = Path::new(golden::DIRECTORY).join(version);
+    for shutdown in [Shutdown::Stopped, Shutdown::Killed] {
+        golden::verify_directories(&release, deployment, shutdown);
+    }
+}
+
+fn verify_current_build(deployment: Deployment, shutdown: Shutdown) {
     let current = tempfile::tempdir().unwrap();
     golden::write_directories(current.path(), deployment, shutdown);
     golden::verify_directories(current.path(), deployment, shutdown);
-    for release in golden::releases() {
-        for shutdown in [Shutdown::Stopped, Shutdown::Killed] {
-            golden::verify_directories(&release, deployment, shutdown);
-        }
-    }
 }
 
 #[test]
 fn archived_node_keeps_its_content() {
-    verify(Deployment::Single, Shutdown::Stopped);
+    verify_current_build(Deployment::Single, Shutdown::Stopped);
 }
 
 #[test]
 fn archived_cluster_keeps_its_content() {
-    verify(Deployment::Cluster, Shutdown::Killed);
+    verify_current_build(Deployment::Cluster, Shutdown::Killed);
 }
 
 #[test]
 fn archived_pair_keeps_its_content() {
-    verify(Deployment::Pair, Shutdown::Killed);
+    verify_current_build(Deployment::Pair, Shutdown::Killed);
 }
 
 /// `tests/golden/README.md` lists the content of the development build's backup.
 #[test]
-fn archived_backups_are_restored() {
+fn backup_of_a_development_build_is_restored() {
     let cluster = ClusterBuilder::new().size(1).start();
     let backup = Path::new(golden::DIRECTORY).join("f43bd863.backup");
     let output = leveretctl(&cluster.api(0), &["restore", backup.to_str().unwrap()]);
@@ -50,10 +89,6 @@ fn archived_backups_are_restored() {
     verify_queues(&cluster);
     verify_stream(&cluster);
     verify_delayed_messages(&cluster);
-    drop(cluster);
-    for release in golden::releases() {
-        golden::verify_backup(&release);
-    }
 }
 
 fn verify_users_and_policies(cluster: &Cluster) {

@@ -89,10 +89,9 @@ fn main() -> ExitCode {
                 // The nodes are still running, and dropping them serves no purpose.
                 std::process::exit(0)
             });
-            // Simulated time stands still while a node spins, so only real time can reveal that.
             std::thread::spawn(|| {
-                std::thread::sleep(std::time::Duration::from_mins(4));
-                eprintln!("after four minutes of real time: a node is probably in a busy loop");
+                world::await_standstill();
+                eprintln!("simulated time stands still: a node is probably in a busy loop");
                 std::process::exit(1)
             });
             thread.expect("failed to spawn a thread").join().unwrap_or(ExitCode::FAILURE)

@@ -1,12 +1,18 @@
 //! The scheduler. It runs each host for one tick of virtual time, then delivers network traffic.
 
 use std::cell::Cell;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use crate::host::{Host, Process};
 use crate::network::Network;
 
 /// The tick while no traffic is in flight, in milliseconds. Otherwise it is one millisecond.
 const IDLE_TICK: u64 = 10;
+/// Ten times as long as the longest scenarios, in milliseconds.
+const DEADLINE: u64 = 30 * 60_000;
+
+static HAS_TICKED: AtomicBool = AtomicBool::new(false);
 
 struct World {
     now: Cell<u64>,
@@ -69,6 +75,18 @@ pub(crate) fn run(scenario: impl Future<Output = ()> + 'static) {
             return;
         }
         world().now.set(now() + tick);
+        assert!(now() < DEADLINE, "the scenario has not ended in half an hour of simulated time");
+        HAS_TICKED.store(true, Ordering::Relaxed);
         tick = if network().deliver() { 1 } else { IDLE_TICK };
+    }
+}
+
+/// Blocks the calling thread until a tick has taken a minute of real time.
+pub(crate) fn await_standstill() {
+    loop {
+        std::thread::sleep(Duration::from_mins(1));
+        if !HAS_TICKED.swap(false, Ordering::Relaxed) {
+            return;
+        }
     }
 }
