@@ -222,6 +222,34 @@ async fn a_stored_session_survives_the_loss_of_its_node() {
 }
 
 #[tokio::test]
+async fn sessions_that_get_copies_keep_their_clients_and_messages() {
+    let mut cluster = start();
+    let one_copy = json!({"pattern": "", "definition": {"ha-mode": "exactly", "ha-params": 1}});
+    assert_eq!(cluster.api(0).put("operator-policies/%2F/single", &one_copy).status, 201);
+    let stored = |cluster: &Cluster, node, name| on(cluster, node, name).session(HOUR);
+    subscriber(&stored(&cluster, 0, "offline"), "jobs").await.disconnect().await.unwrap();
+    let mut online = subscriber(&stored(&cluster, 0, "online"), "jobs").await;
+    let mut office = connect(&on(&cluster, 1, "office")).await;
+    publish(&mut office, "jobs", "before").await;
+    let unacknowledged = online.next_message().await.unwrap().packet_id.unwrap();
+    let copies = |name: &str| {
+        let queue = cluster.queue_info(1, &format!("mqtt-subscription-{name}qos1"));
+        queue["members"].as_array().map_or(1, Vec::len)
+    };
+    assert_eq!(["offline", "online"].map(copies), [1, 1]);
+
+    assert_eq!(cluster.api(0).delete("operator-policies/%2F/single").status, 204);
+
+    until_equal("the sessions have copies", &[3, 3], || ["offline", "online"].map(copies));
+    online.send(Packet::PublishAck(ack(unacknowledged))).await.unwrap();
+    publish(&mut office, "jobs", "after").await;
+    assert_eq!(consume(&mut online, 1).await, ["after"]);
+    cluster.kill(0);
+    let mut offline = reconnect(&stored(&cluster, 2, "offline")).await;
+    assert_eq!(consume(&mut offline, 2).await, ["before", "after"]);
+}
+
+#[tokio::test]
 async fn clients_of_running_nodes_wait_for_the_node_of_a_session_with_one_copy() {
     let mut cluster = ClusterBuilder::new().single_copy().listeners(&["mqtt"]).start();
     let stored = |node| on(&cluster, node, "archiver").session(HOUR);

@@ -76,3 +76,9 @@ async fn a_crash_repeats_no_message_of_a_session_with_one_copy() {
 async fn a_crash_repeats_no_message_of_a_replicated_session() {
     a_crash_repeats_no_message(ClusterBuilder::new()).await;
 }
+
+#[tokio::test]
+async fn a_crash_repeats_no_message_of_a_session_in_a_quorum_queue() {
+    let builder = ClusterBuilder::new().set("mqtt.durable_queue_type", "quorum");
+    a_crash_repeats_no_message(builder).await;
+}

@@ -203,6 +203,21 @@ async fn accepted_secret_keeps_sessions_but_issues_none() {
     assert_eq!(session_user(&start("new", ""), &before).await, None);
 }
 
+/// A change of the name or value would revive the sessions that ended before an upgrade.
+#[tokio::test]
+async fn stored_form_of_a_logout_is_unchanged() {
+    let api = test_api();
+    let cookie = log_in(&api, "guest", "guest").await;
+    let issued_at_ms: u64 = cookie.split('.').nth(1).unwrap().parse().unwrap();
+
+    api.anonymous().fetch("DELETE", "/api/login", &[("cookie", &cookie)]).await;
+
+    let state = admin_api::AdminApi::state(&*api.node);
+    let stored = state.internal_parameters("").map(|it| (it.name.to_string(), it.value.as_u64()));
+    let name = format!("leveret_internal.logout.hJg8YPfarcHLhphi.{issued_at_ms:016}");
+    assert_eq!(stored.collect::<Vec<_>>(), [(name, Some(issued_at_ms))]);
+}
+
 #[tokio::test]
 async fn logout_ends_only_its_session_and_keeps_few_records() {
     let api = test_api();
