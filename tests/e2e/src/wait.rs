@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 ///
 /// The value is high so that tests pass on a heavily loaded machine. It does not slow down passing
 /// tests.
-pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Polls `probe` until it returns `Some`, for at most [`DEFAULT_TIMEOUT`].
 ///

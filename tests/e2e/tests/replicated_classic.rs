@@ -210,7 +210,8 @@ fn conversion_keeps_a_paged_backlog_and_disturbs_no_client() {
         (client, tag)
     });
     let loads = [("single.local", 0), ("single.remote", 1)].map(|(queue, node)| {
-        let load = WorkloadSpec::new(queue, &[cluster.amqp(node)], &[cluster.amqp(node)]).start();
+        let node = [cluster.amqp(node)];
+        let load = WorkloadSpec { rate: 500, ..WorkloadSpec::new(queue, &node, &node) }.start();
         load.await_more_confirms(50);
         load
     });

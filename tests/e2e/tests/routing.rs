@@ -507,8 +507,10 @@ fn topic_exchange_scales_to_many_bindings() {
     client.declare_exchange(1, "x", "topic", DURABLE, &table! {}).unwrap();
     client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     let key = |n: usize| format!("a.{}.{}.*", n % 100, n / 100);
+    // Unlike the time that passes, CPU time does not depend on the other tests.
+    let cpu_time = || broker.node.as_ref().unwrap().cpu_time();
     let run_pipelined = |client: &mut Client, method: u16| {
-        let started_at = std::time::Instant::now();
+        let before = cpu_time();
         let reply_id = (50, method + 1);
         for n in 0..total {
             let mut bind = e2e::codec::Writer::method(50, method)
@@ -527,15 +529,16 @@ fn topic_exchange_scales_to_many_bindings() {
         for _ in 0..total.min(500) {
             client.await_event(1, |event| event.id == reply_id).unwrap();
         }
-        started_at.elapsed()
+        cpu_time().saturating_sub(before)
     };
     let bind_time = run_pipelined(&mut client, 20);
     assert!(try_route(&mut client, "x", "a.7.1.z", &Properties::default()));
     let unbind_time = run_pipelined(&mut client, 50);
     assert!(!try_route(&mut client, "x", "a.7.1.z", &Properties::default()));
-    eprintln!("{total} topic bindings created in {bind_time:?}, deleted in {unbind_time:?}");
-    let timeout = e2e::wait::DEFAULT_TIMEOUT * 2;
-    assert!(bind_time < timeout && unbind_time < timeout);
+    assert!(
+        bind_time.max(unbind_time) < std::time::Duration::from_mins(1),
+        "{total} topic bindings were created in {bind_time:?}, and deleted in {unbind_time:?}"
+    );
 }
 
 #[test]

@@ -25,9 +25,24 @@ fn balances_match_what_clients_observed() {
     assert!(counts.contains("balances checked"), "{counts}");
 }
 
-#[test]
-fn same_seed_gives_same_trace() {
-    for seed in ["2", "18", "21"] {
-        assert_eq!(simulate(&["run", seed]), simulate(&["run", seed]));
+/// Each seed has its own test, because a run takes minutes on a slow machine.
+mod same_seed_gives_same_trace {
+    fn check(seed: &str) {
+        assert_eq!(super::simulate(&["run", seed]), super::simulate(&["run", seed]));
+    }
+
+    #[test]
+    fn seed_2() {
+        check("2");
+    }
+
+    #[test]
+    fn seed_18() {
+        check("18");
+    }
+
+    #[test]
+    fn seed_21() {
+        check("21");
     }
 }

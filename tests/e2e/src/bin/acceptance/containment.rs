@@ -14,7 +14,7 @@ use e2e::client::{Client, ClientError, ClientResult};
 use e2e::cluster::{Cluster, ClusterBuilder, node_name};
 use e2e::ctl::leveretctl;
 use e2e::hanging_disk::HangingDisk;
-use e2e::wait::{DEFAULT_TIMEOUT, until_ok_within};
+use e2e::wait::until_ok_within;
 use serde_json::json;
 
 use self::careless::Mistake;
@@ -29,6 +29,7 @@ const MEMORY_BYTES: u64 = 512 << 20;
 const MAX_WAIT: Duration = Duration::from_secs(1);
 /// How long the broker may take to stop and name the careless application.
 const CONTAINMENT_TIMEOUT: Duration = Duration::from_secs(90);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the careless application keeps trying after it was first stopped.
 const PERSISTENCE: Duration = Duration::from_secs(3);
 
@@ -165,7 +166,7 @@ impl Scenario {
 
         let ended = Instant::now();
         application.end(&api).map_err(|error| format!("failed to end the cause: {error}"))?;
-        until_ok_within(DEFAULT_TIMEOUT, || {
+        until_ok_within(RECOVERY_TIMEOUT, || {
             let problems = doctor();
             if problems.contains(cause) || api.get("health/checks/alarms").status != 200 {
                 return Err(format!("the problem remains: {problems:?}"));

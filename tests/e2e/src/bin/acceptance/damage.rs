@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use e2e::cluster::{Cluster, ClusterBuilder, node_name};
 use e2e::http::Api;
@@ -21,6 +21,7 @@ use crate::Measurement;
 /// The metric sums a node's two journals. Each needs two passes, because the first may have begun
 /// before the damage; the rest is a margin for journals that are scrubbed at different speeds.
 const SCRUB_PASSES: u64 = 6;
+const HEALING_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy)]
 enum NodeState {
@@ -119,7 +120,7 @@ fn restart_and_heal(cluster: &mut Cluster, victim: usize) -> Result<(), String> 
 /// Waits until `victim` is scrubbed and the cluster is healthy. Fails at once if `victim` exits.
 fn await_healed(cluster: &mut Cluster, victim: usize) -> Result<(), String> {
     let mut baseline = u64::MAX;
-    until_ok_within(DEFAULT_TIMEOUT, || {
+    until_ok_within(HEALING_TIMEOUT, || {
         for (index, node) in cluster.nodes.iter_mut().enumerate() {
             if let Some(status) = node.try_wait() {
                 assert_eq!(index, victim, "an undamaged node exited with {status}");
