@@ -356,8 +356,9 @@ def growth():
         assert "imported" in ctl("list_vhosts").stdout
         endpoint = scrape_jobs()["shop-leveret-queues"]
         query = "&".join(f"family={family}" for family in endpoint["params"]["family"])
+        login = f"admin:{secret('password')}"
         urls = [
-            f"http://leveret-{ordinal}.leveret-nodes:15692{endpoint['path']}?{query}"
+            f"http://{login}@leveret-{ordinal}.leveret-nodes:15692{endpoint['path']}?{query}"
             for ordinal in range(3)
         ]
         assert (

@@ -178,7 +178,7 @@ def typical_rabbitmq_service(work):
     assert node.exec("nc", "-z", "127.0.0.1", "61613", check=False).returncode != 0
 
     log = node.log()
-    assert re.findall(r"enables (rabbitmq_\w+)", log) == ["rabbitmq_top"]
+    assert re.findall(r"(rabbitmq_\w+) is not supported", log) == ["rabbitmq_top"]
     assert "mnesia is not read" in log and GUEST_WARNING not in log and ADMIN[1] not in log
     assert (
         node.exec("sh", "-c", f"stat -c %u {rabbitmq_data}/*; cat {rabbitmq_data}/*").stdout
