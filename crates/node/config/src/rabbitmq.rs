@@ -25,6 +25,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 
+use environment::COOKIE;
 pub use plugins::EnabledPlugins;
 use table::Rule;
 
@@ -256,15 +257,16 @@ pub fn joinable_node(host: &Host, entries: &[ConfigEntry]) -> Vec<ConfigEntry> {
         ["node.name", "listeners.peer"].contains(&name)
             || (name.starts_with("cluster.") && name != "cluster.name")
     });
-    if is_configured || host.variable(PORT).and(host.variable("RABBITMQ_ERLANG_COOKIE")).is_none() {
+    if is_configured || host.variable(PORT).and(host.variable(COOKIE)).is_none() {
         return Vec::new();
     }
     let input = Input { name: "", value: "", group: "", all: &BTreeMap::new(), host };
     let name = [discovery::node_host(&input).unwrap_or(&host.name).to_owned()];
     let member = convert::member(&input, &name[0], &name).into_iter().flatten();
-    let origin = || Origin::Environment(PORT.to_owned());
-    let entry =
-        |(name, raw): (&str, _)| ConfigEntry { name: name.to_owned(), raw, origin: origin() };
+    let entry = |(name, raw): (&str, _)| {
+        let variable = if name == "cluster.secret" { COOKIE } else { PORT };
+        ConfigEntry { name: name.to_owned(), raw, origin: Origin::Environment(variable.to_owned()) }
+    };
     member.chain([("cluster.discovery.size", "1".into())]).map(entry).collect()
 }
 

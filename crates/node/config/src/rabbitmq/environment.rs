@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::{Assignment, ConfigError, FLAG_VARIABLES, Host, Origin, Outcome, Translation};
 use crate::{MIN_SECRET_LEN, SHORT_COOKIE_PREFIX};
 
-const COOKIE: &str = "RABBITMQ_ERLANG_COOKIE";
+pub(super) const COOKIE: &str = "RABBITMQ_ERLANG_COOKIE";
 
 /// The beginnings of the names, without `RABBITMQ_`, of the variables that can have an effect.
 const USED: &str = "NODE DEFAULT_ CONFIG_FILE ADVANCED_ ENABLED_ SERVER_ QUORUM_ STREAM_ \

@@ -679,7 +679,9 @@ fn node_with_only_a_cookie_is_joinable_unless_a_cluster_is_configured() {
     let mut host = host();
     assert_eq!(joinable_node(&host, &[]), []);
     host.variables.insert("RABBITMQ_DIST_PORT".into(), "25672".into());
-    let config = Config::from_entries(joinable_node(&host, &[]), Vec::new()).unwrap().0;
+    let (config, effective) = Config::from_entries(joinable_node(&host, &[]), Vec::new()).unwrap();
+    let cookie = Origin::Environment("RABBITMQ_ERLANG_COOKIE".into());
+    assert_eq!(effective.origin("cluster.secret"), cookie);
     assert_eq!((&*config.node.name, config.starts_alone()), ("mq2", true));
     assert_eq!(config.cluster.advertised.unwrap().to_string(), "mq2:25672");
     assert_eq!(joinable_node(&host, &translate("node.name = a").entries), []);
