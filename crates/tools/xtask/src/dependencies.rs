@@ -1,6 +1,6 @@
 //! Checks that dependencies are justified, used, acceptably licensed and from a registry.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::process::Command;
 
@@ -77,17 +77,35 @@ fn crate_dependencies_are_used() {
     report("unused dependencies", &findings);
 }
 
-/// The output of `cargo metadata` for x86-64 Linux.
-fn metadata() -> Value {
+/// Otherwise, testing one crate compiles its dependencies again.
+#[test]
+fn features_crate_enables_the_features_of_the_workspace() {
+    let packages = |selection: &str| -> BTreeSet<String> {
+        let options = ["--prefix=none", "--format={p} with [{f}]"];
+        let tree = cargo(&[&["tree", selection], &options[..]].concat());
+        tree.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
+    };
+    let findings = Vec::from_iter(&packages("--package=features") - &packages("--workspace"));
+    report("packages that have more features in the workspace than in tests/features", &findings);
+}
+
+fn cargo(arguments: &[&str]) -> String {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let output = Command::new(cargo)
-        .args(["metadata", "--format-version", "1", "--locked"])
-        .args(["--filter-platform", "x86_64-unknown-linux-gnu"])
+        .args(arguments)
+        .arg("--locked")
         .current_dir(root())
         .output()
-        .expect("failed to run cargo metadata");
+        .expect("failed to run Cargo");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    serde_json::from_slice(&output.stdout).expect("invalid cargo metadata")
+    String::from_utf8(output.stdout).expect("the output of Cargo is not UTF-8")
+}
+
+/// The output of `cargo metadata` for x86-64 Linux.
+fn metadata() -> Value {
+    let platform = "--filter-platform=x86_64-unknown-linux-gnu";
+    serde_json::from_str(&cargo(&["metadata", "--format-version=1", platform]))
+        .expect("invalid cargo metadata")
 }
 
 fn string_field<'a>(package: &'a Value, field: &str) -> &'a str {
