@@ -218,7 +218,7 @@ fn start_four_nodes(count: usize) -> (Cluster, String) {
         .set("journal.segment_size", "32MiB")
         .prepare();
     for node in 0..4 {
-        cluster.node(node).write_config("log.level = \"info\"\n");
+        cluster.node(node).write_config(&format!("{CONFIG_PREFIX}.auto_remove = false\n"));
         cluster.spawn(node);
     }
     cluster.await_formed();
