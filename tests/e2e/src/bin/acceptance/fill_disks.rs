@@ -122,9 +122,7 @@ pub(crate) fn measure(rounds: usize, seed: u64) -> Measurement {
         longest = longest.max(started.elapsed());
         consumed += expected.map_or(0, BTreeSet::len);
         purge_rounds += usize::from(purges);
-        for queue in ["source", "stream"] {
-            cluster.api(0).delete(&format!("policies/%2F/{queue}"));
-        }
+        cluster.api(0).delete("policies/%2F/stream");
         for disk in &disks {
             fs::remove_file(disk.filler()).ok();
         }
@@ -178,6 +176,11 @@ fn fill(
     size: usize,
     filled: usize,
 ) -> BTreeSet<u64> {
+    if route == Route::DeadLetters {
+        // The limit stays between these rounds, because publishes that were blocked can arrive after
+        // a recovery, and nothing else empties the source.
+        cluster.api(0).delete("policies/%2F/source");
+    }
     let ids = thread::scope(|scope| {
         let spawn = |address| scope.spawn(move || publish_until_blocked(address, route, size));
         let publishers: Vec<_> = cluster.addresses().into_iter().map(spawn).collect();
